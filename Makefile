@@ -40,7 +40,7 @@ outage: $(ready) need-servers need-nginx  ## the only service behind a gateway a
 operations: $(ready) need-servers  ## deployments, rollbacks, losses and outages drawn from SEED=...: a week in virtual time, then SECONDS=600
 	@MESHQ_TEST_LONG=1 OPERATIONS_SECONDS=$(or $(SECONDS),600) OPERATIONS_SEED=$(SEED) $(pytest) -s tests/unit/test_operations.py tests/fault/test_operations.py $(ARGS)
 
-bench: $(ready)  ## the benchmarks (beside its peers where ../shared/bench is)
+bench: $(ready) need-nginx  ## the benchmarks (beside its peers where ../shared/bench is)
 	@$(bin)/python -m tests.bench $(if $(wildcard ../shared/bench),--peers ../shared/bench) $(ARGS)
 
 bench-registry: $(ready)  ## 5,000 simulated sidecars on one Redis: its CPU, renewals, how soon all see a change, memory

@@ -29,30 +29,30 @@ class Publication(NamedTuple):
     key: str
     body: bytes
     message_id: str
-    """Of a reply: the id of its request."""
+    """A reply has the id of its request."""
     kind: str
     """`call`, `reply`, ...: the AMQP `type`, for people who look at the queue."""
     reply_to: str = ""
     expiration_ms: int | None = None
-    """How long the message may wait in its queue. None: for ever."""
+    """How long the message may wait in its queue. None: no limit."""
     priority: int | None = None
     plain: dict[str, Any] | None = None
-    """For a client without meshq: the other properties by their AMQP names, with its table of `headers` among them
+    """For a client without meshq: the other properties by their AMQP names, including the `headers` table
     (core/plain.py)."""
     deadline_ms: int | None = None
-    """Of a durable message for a client without meshq, which looks at no deadline: when it is too late, in mesh time. The
-    time that is left when it is sent becomes its `expiration_ms`."""
+    """The deadline in mesh time, for a durable message to a client without meshq. Such a client checks no deadline, so
+    the time left at sending becomes the `expiration_ms`."""
 
 
 class Published(Enum):
-    """What became of a confirmed publication."""
+    """The outcome of `Broker.publish`."""
 
     CONFIRMED = "confirmed"
     UNROUTABLE = "unroutable"  # no queue took it
-    REFUSED = "refused"  # the broker said no: a limit, a missing right
-    UNKNOWN = "unknown"  # no confirm in time, or the connection went before it: it may or may not be there
+    REFUSED = "refused"  # the broker refused it because of a limit or a missing right
+    UNKNOWN = "unknown"  # the confirm timed out or the connection was lost: the broker may have the message
     AWAY = "away"  # not sent: no connection, or the broker blocks publishers
-    FULL = "full"  # not sent: too much is on its way already
+    FULL = "full"  # not sent: too many messages are in flight
     TOO_LARGE = "too large"  # not sent, and never will be: it has more bytes than `Broker.largest`
 
 
@@ -61,38 +61,37 @@ class Delivery(Protocol):
     because the broker has taken the message back."""
 
     held: object
-    """For the consumer's own use, for as long as the delivery is referred to."""
+    """The consumer may keep an object here, which then lives as long as the delivery."""
 
-    @property
-    def body(self) -> bytes: ...
+    body: bytes
+    user_id: str
+    """The publisher's user, verified by the broker; "" if the message names none. The consumer replaces this and the
+    body when it takes a message out of an envelope."""
+
     @property
     def message_id(self) -> str: ...
 
     content_type: str
-    """"" for a message that only claims to be of the mesh."""
+    """The consumer clears this if the message only claims to come from the mesh."""
 
     @property
     def reply_to(self) -> str: ...
     @property
-    def user_id(self) -> str:
-        """The broker's own word for who published it, "" where it gives none."""
-
-    @property
     def priority(self) -> int | None: ...
     @property
     def redelivered(self) -> bool:
-        """Another consumer had it before, and nobody knows what became of it there."""
+        """The message was delivered before, with an unknown outcome."""
 
     @property
     def deliveries(self) -> int | None:
-        """How often the broker had delivered it before; None where the broker does not count."""
+        """The number of earlier deliveries; None if the broker does not count them."""
 
     queue: str
     """Where the message came from, and where it returns to when it is tried again."""
 
     @property
     def live(self) -> bool:
-        """Whether it can still be settled: its connection is the one it came over."""
+        """Whether the delivery can still be settled, because its connection is still open."""
 
     def properties(self) -> dict[str, Any]:
         """Every property and header, decoded, for messages that meshq did not make. Raises DecodeError."""
@@ -102,8 +101,7 @@ class Delivery(Protocol):
 
 
 class Peeked(NamedTuple):
-    """Messages from the head of a queue, for somebody who reads them. `ack` removes one from the queue; `release`
-    gives the rest back, each to its old place."""
+    """Messages read from the head of a queue. `ack` removes one; `release` returns the rest to their old places."""
 
     deliveries: Sequence[Delivery]
     behind: int
@@ -113,13 +111,13 @@ class Peeked(NamedTuple):
 
 class ConsumerHandle(Protocol):
     def cancel(self) -> None:
-        """Stop deliveries. Messages that are on their way still come, and every delivered message can still be
-        settled. Idempotent."""
+        """Stop deliveries. Messages in transit still arrive, and every delivered message can still be settled.
+        Idempotent."""
 
 
 class BrokerState(NamedTuple):
     publishing: bool
-    """Publishing works, unless too many messages are on their way at the moment."""
+    """Publishing works, although too many messages in flight may delay it."""
     consuming: bool
     fault: str
     """What is wrong and what to do about it; "" when all is well."""
@@ -137,8 +135,8 @@ class QueueStats(NamedTuple):
     """Messages a second, as is `out_rate`."""
     out_rate: float | None = None
     done: float | None = None
-    """Messages that left the queue for good: a counter, which may begin anew. RabbitMQ counts only messages that a
-    consumer took, not those that expired or became dead letters."""
+    """Messages that left the queue for good: a counter, which may reset. RabbitMQ counts only messages that a consumer
+    took, not those that expired or became dead letters."""
     single: bool | None = None
     """Only one consumer at a time gets messages."""
 
@@ -146,10 +144,10 @@ class QueueStats(NamedTuple):
 class ReplyHandler(Protocol):
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None: ...
     def on_unroutable(self, message_id: str) -> None:
-        """No queue took this message of `send`."""
+        """No queue took this message from `send`."""
 
     def on_unconfirmed(self, message_id: str) -> None:
-        """This message of `send` may not have reached its queue: the broker does not say."""
+        """The broker did not confirm that this message from `send` reached its queue."""
 
     def on_replies_lost(self) -> None:
         """The reply queue and its connection are gone: replies to earlier calls can no longer arrive."""
@@ -170,16 +168,16 @@ class Priorities(Enum):
     """How the broker treats the priority of a message."""
 
     STRICT = "strict"
-    TWO_LEVELS = "two levels"  # high ones are preferred two to one
+    TWO_LEVELS = "two levels"  # high priorities are preferred two to one
     IGNORED = "ignored"
 
 
 class Broker(Protocol):
-    """A connection to the message broker that is always restored. Topology and subscriptions are desired state:
-    every new connection asserts them again."""
+    """A connection to the message broker that reconnects by itself. Topology and subscriptions are desired state: every
+    new connection asserts them again."""
 
     user: str
-    """Our user at the broker, which others see as `Delivery.user_id`."""
+    """Our broker user, which consumers see as `Delivery.user_id`."""
     secret: bytes
     """At most 64 bytes. All clients of this user have the same secret, and nobody else knows it."""
 
@@ -202,11 +200,11 @@ class Broker(Protocol):
 
     @property
     def largest(self) -> int | None:
-        """The largest message that the broker accepts, in bytes; None while no message was large enough to find out."""
+        """The largest message that the broker accepts, in bytes; None until a large message has revealed the limit."""
 
     def send(self, publication: Publication) -> bool:
         """Publish without a confirm, for waited calls: their reply confirms them. False: not sent (no connection,
-        blocked, too many messages on their way). The reply handler hears of unroutable messages."""
+        blocked, too many messages in flight). The reply handler is told of unroutable messages."""
 
     def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
         """Publish durably. `done` is called exactly once, maybe before this returns."""
@@ -228,10 +226,10 @@ class Broker(Protocol):
         offset: int | str | None = None,
         in_order: bool = False,
     ) -> ConsumerHandle:
-        """Consume `queue`, with at most `prefetch` unsettled messages at once. `offset` says where every new
-        connection begins to read a log: at the number of a message, "first", "next" or a time such as
-        2026-11-01T00:00:00Z. In a log, `properties()["headers"]["x-stream-offset"]` is the number of a message.
-        `in_order`: after a cancellation, what is not settled returns to the queue in its order."""
+        """Consume `queue`, with at most `prefetch` unsettled messages at once. `offset` says where every new connection
+        begins to read a log: at the number of a message, "first", "next" or a time such as 2026-11-01T00:00:00Z. In a
+        log, `properties()["headers"]["x-stream-offset"]` is the number of a message. `in_order`: after a cancellation,
+        unsettled messages return to the queue in order."""
 
     async def peek(self, queue: str, most: int) -> Peeked:
         """Read the first `most` messages of `queue`; none if there is no such queue. Raises BrokerAway."""
@@ -248,14 +246,14 @@ class Broker(Protocol):
         """None before the first connection."""
 
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
-        """The broker's figures of these queues, in this order, without queues that do not exist. Those of a queue that
-        does not answer in time are unknown. Nothing without a connection."""
+        """The figures of these queues, in this order, omitting queues that do not exist. A queue that does not answer
+        in time has unknown figures. Without a connection the list is empty."""
 
 
 class Spooled(Enum):
-    """What became of a message for the spool."""
+    """The outcome of `Spool.append`."""
 
-    WRITTEN = "written"  # and synced: it survives the process and the machine's power
+    WRITTEN = "written"  # and synced: the message survives a crash and a power failure
     FULL = "full"  # MESHQ_SPOOL_LIMIT is reached
     FAILED = "failed"  # the disk cannot be written
 
@@ -264,17 +262,17 @@ class Spool(Protocol):
     """Messages that wait on this pod's disk for the broker, in order."""
 
     def append(self, publication: Publication, done: Callable[[Spooled], None]) -> None:
-        """`done` is called exactly once, maybe before this returns: with WRITTEN when the message is durable.
-        FAILED: it is not in the spool."""
+        """`done` is called exactly once, maybe before this returns: with WRITTEN when the message is durable. After
+        FAILED the message is not in the spool."""
 
     def take(self) -> "SpoolRecord | None":
         """The oldest message that was not taken yet, or None. Unreadable messages are reported and left out."""
 
     def remove(self, record: "SpoolRecord") -> None:
-        """The broker has this message. Without this call it is taken again after a restart and after `rewind`."""
+        """Remove a message that the broker has confirmed. Until then it is taken again after a restart or `rewind`."""
 
     def rewind(self) -> None:
-        """Messages that were taken and not removed can be taken again, in their order."""
+        """Let `take` return again, in order, the messages that were taken but not removed."""
 
     @property
     def waiting(self) -> int:
@@ -286,14 +284,14 @@ class Spool(Protocol):
 
     @property
     def lost(self) -> int:
-        """Messages that the disk damaged or lost since this process began: at least so many."""
+        """A lower bound on the messages that the disk damaged or lost since this process started."""
 
     @property
     def fault(self) -> str:
         """Why the spool cannot write, and what to do; "" when all is well. The spool tries again by itself."""
 
     async def close(self) -> None:
-        """Sync. The next process finds all messages that were not removed."""
+        """Sync to disk. The next process finds all messages that were not removed."""
 
 
 class SpoolRecord(NamedTuple):
@@ -332,13 +330,13 @@ class RequestRecord(NamedTuple):
     called: str
     """The called service."""
     expired: bool = False
-    """There was a result, but its time is over."""
+    """The call had a result, which has expired."""
     status: int | None = None
     """The status of a result that was not kept: it was too large, or there was no room."""
 
 
 class LastTry(NamedTuple):
-    """A failed attempt at a durable call that is tried again."""
+    """The latest failed attempt at a durable call that will be retried."""
 
     attempt: int
     status: int | None
@@ -348,15 +346,15 @@ class LastTry(NamedTuple):
 
 
 class Store(Protocol):
-    """What the instances of a service know together besides messages: idempotency keys, results of durable calls,
-    which instance copies a log, and what clients have used of their rate limits. Every method but `open` and `close` may raise StoreAway."""
+    """State that the instances of a service share: idempotency keys, results of durable calls, which instance copies a
+    log, and the usage of rate limits. Every method but `open` and `close` may raise StoreAway."""
 
     async def open(self) -> None: ...
     async def close(self) -> None: ...
 
     async def once(self, key: Key, owner: str, lease: float, lost_ms: int = 0) -> Once:
-        """Claim `key` for `lease` seconds. NEW: `owner` has the claim, now or still. A claim that ran out is free,
-        and so is the one that ends at `lost_ms`, because its owner was lost."""
+        """Claim `key` for `lease` seconds. NEW: `owner` has acquired or renewed the claim. An expired claim is free,
+        and so is one that ends at `lost_ms`, because its owner was lost."""
 
     async def done(self, key: Key, owner: str, answer: bytes, status: int, window: float) -> None:
         """The message was handled: keep the answer for `window` seconds unless it is too large. Nothing happens if
@@ -367,39 +365,39 @@ class Store(Protocol):
         happens if another owner has the claim."""
 
     async def accepted(self, caller: str, called: str, ids: Sequence[str], keep: float) -> None:
-        """These durable calls are on their way. They are known for `keep` seconds or until there is a result."""
+        """Record these durable calls as accepted, for `keep` seconds or until they have a result."""
 
     async def completed(self, caller: str, ident: str, called: str, result: bytes, status: int) -> None:
-        """Keep a result for an hour, and for a day that there was one (core/idempotency.py). A later result replaces
+        """Keep a result for an hour, and a tombstone for another day (core/idempotency.py). A later result replaces
         only one that failed (a status from 400 on), because a failed call may be replayed."""
 
     async def request(self, caller: str, ident: str) -> RequestRecord | None:
-        """None: unknown."""
+        """The record of a durable call; None if the call is unknown."""
 
     async def tried(self, called: str, ident: str, tried: LastTry, keep: float) -> None:
-        """Known for `keep` seconds, or until there is a result or a later attempt."""
+        """Record a failed attempt for `keep` seconds, or until there is a result or a later attempt."""
 
     async def last_try(self, called: str, ident: str) -> LastTry | None:
-        """None: there is none, or the call is unknown."""
+        """None: no attempt has failed, or the call is unknown."""
 
     async def start(self, called: str, ids: Sequence[str]) -> list[bool]:
-        """These durable calls are about to start. Returns False for each that was cancelled."""
+        """Mark these durable calls as started. Returns False for each that was cancelled."""
 
     async def cancel(self, called: str, ident: str) -> bool:
-        """True: the call had not started, and never will. False: it had."""
+        """True: the call had not started, and never will. False: it had started."""
 
     async def lead(self, name: str, owner: str, seconds: float) -> bool:
-        """Become, or stay, the one `owner` that does `name`. False: there is another."""
+        """Acquire or renew the leadership of `name` for `seconds`. False: another owner has it."""
 
     async def put_offset(self, name: str, offset: int, keep: float | None = None) -> None:
-        """Store how far `name` has come (a copy of a log, the attempts at a message), for `keep` seconds or, with
-        None, for ever."""
+        """Store the progress of `name` (a copy of a log, the attempts at a message) for `keep` seconds; None: for
+        ever."""
 
     async def offset(self, name: str) -> int | None: ...
 
     async def spend(self, service: str, seconds: Mapping[str, float]) -> Mapping[str, float]:
-        """Accounts that the instances of `service` keep together. Each gets the given seconds added, and goes down by a
-        second in each second, to 0. Returns how much is now in each."""
+        """Add `seconds` to the accounts that the instances of `service` share, and return their balances. Each account
+        drains by one second per second, down to 0."""
 
 
 class RegistryAway(Exception):
@@ -414,19 +412,31 @@ class Fenced(Exception):
     """Another process has registered with our id: this one must stop using it."""
 
 
-class Registry(Protocol):
-    """Instances, and operators' commands to them. Every method but `open` and `close` may raise RegistryAway. No
-    message waits for any of them."""
+class Announced(Enum):
+    """The kinds of announcements that the registry passes on to any number of followers."""
 
-    async def open(self) -> None: ...
+    WAKES = "wakes"  # topics that get messages but have no instance to take them
+    ANSWERS = "answers"  # the decisions of one replica of `meshq signals`, for the other replicas
+    PERMITS = "permits"  # operators' permits for all sidecars (core/tap.py)
+
+
+ANNOUNCEMENTS_KEPT = {Announced.WAKES: 1000, Announced.ANSWERS: 1, Announced.PERMITS: 20}
+BEGINNING = "0"
+"""The position before the first announcement."""
+
+
+class Registry(Protocol):
+    """The instances of the mesh, and operators' commands to them. Every method but `close` may raise RegistryAway.
+    No message waits for any of them. Connections are made when they are needed."""
+
     async def close(self) -> None: ...
 
-    # The instance itself, with the `generation` that `register` returned. Each raises Fenced, and does nothing for an
-    # unknown instance.
+    # For the instance itself, with the `generation` that `register` returned. Each method may raise Fenced, and does
+    # nothing for an unknown instance.
 
     async def register(self, instance: Instance) -> int:
-        """Register `instance`. An earlier one with the same id is replaced, with its own pause and a command to drain.
-        Returns the generation: the fencing token for later calls.
+        """Register `instance`. This replaces an earlier instance with the same id, and clears its own pause and any
+        command to drain. Returns the generation: the fencing token for later calls.
 
         The operator's pause stays while the registry knows the id. If the registry may have lost it, the pause is taken
         from `instance.commands`."""
@@ -434,22 +444,22 @@ class Registry(Protocol):
     async def renew(
         self, service: str, instance: str, generation: int, load: Load, report: Report | None = None
     ) -> Renewal | None:
-        """Prolong the lease, even if it was given up. None: the registry does not know the instance, which has to
-        register again. `report` replaces the instance's last report; no picture shows it."""
+        """Renew the lease, even if the instance was given up. None: the registry does not know the instance, which has
+        to register again. `report` replaces the instance's last report; no picture shows it."""
 
     async def set_state(self, service: str, instance: str, generation: int, state: State) -> None: ...
 
     async def describe(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
-        """Replace the metadata. If they differ, that is a visible change, like all that follows."""
+        """Replace the metadata. If they differ, this is a visible change, as are the changes by the following
+        methods."""
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         """Remove the instance at once. An operator's pause of its id stays for PAUSE_KEPT_MS."""
 
-    # The instance itself with its generation, or an operator with None: each has a pause of its own. False: there is no
-    # such instance.
+    # The instance passes its generation, an operator None; each has a separate pause. False: no such instance.
 
     async def pause(self, service: str, instance: str, reason: str, for_ms: int | None, generation: int | None) -> bool:
-        """Begin or replace a pause; `for_ms` None: until `resume`. A pause that ends by itself is a visible change."""
+        """Begin or replace a pause; `for_ms` None: until `resume`. The expiry of a pause is a visible change."""
 
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         """End the caller's own pause."""
@@ -460,11 +470,11 @@ class Registry(Protocol):
     # The picture.
 
     async def snapshot(self) -> Snapshot:
-        """The whole picture. It has every service with a major or an instance."""
+        """The whole picture. It includes every service with a major or an instance."""
 
     async def changed(self, revision: int, timeout: float) -> int:
-        """Wait until the revision differs from `revision`, at most `timeout` seconds. Returns the revision. If it
-        went backwards the registry lost data: read a new snapshot then too."""
+        """Wait until the revision differs from `revision`, at most `timeout` seconds. Returns the revision. If it went
+        backwards the registry lost data: that also calls for a new snapshot."""
 
     # Versions.
 
@@ -473,62 +483,46 @@ class Registry(Protocol):
         readers may hold a later policy that the registry lost. The service need not be registered."""
 
     async def put_back(self, service: str, lost: Lost) -> None:
-        """Give the registry the data that it lost. Its own data and later policies stay."""
+        """Restore data that the registry lost. Data that it still has, and later policies, are kept."""
 
     async def keep_current(self, service: str, current: Current) -> None:
         """Set the record of the current major, unless there is a later one. A visible change."""
 
     async def called(self, caller: str, topics: Sequence[str]) -> None:
-        """`caller` calls these topics, known or not. No visible change."""
+        """Record that `caller` calls these topics, whether or not they exist. No visible change."""
 
     async def callers(self, service: str) -> Mapping[tuple[int, str], int]:
         """(Major, caller) -> the time of the last `called`, Unix milliseconds by the registry's clock. Kept for a
         day."""
 
     async def subscriptions(self, service: str, held: Sequence[Known] = ()) -> Sequence[Known]:
-        """All subscriptions that instances of `service` reported and nobody removed. `held`: the present ones of one
-        instance."""
+        """All subscriptions that instances of `service` reported and nobody removed. `held` reports the current
+        subscriptions of one instance."""
 
     async def subscriptions_of(self, services: Sequence[str]) -> Sequence[Sequence[Known]]:
-        """`subscriptions` of many services in one question, in their order."""
+        """`subscriptions` of several services in one request, in the order given."""
 
     async def unsubscribed(self, service: str, known: Known) -> bool:
         """Remove a subscription. False: there is none. No visible change."""
 
     async def retire(self, service: str, major: int) -> bool:
-        """Forget the major version if all its instances are down; with its last major the service is forgotten.
-        False: an instance serves it. True also for an unknown version."""
+        """Forget the major version if all its instances are down; with its last major the service is forgotten. False:
+        an instance serves it. An unknown version gives True."""
 
-    # For scaling. Nothing of it is a visible change.
+    # For scaling, and announcements. None of these is a visible change.
 
     async def reports(self) -> Sequence[Reported]:
         """The last report of each instance that is not down, and of each replay subscription."""
 
     async def keep_copied(self, service: str, queue: str, copied: Mapping[str, int] | None) -> None:
-        """How far a replay subscription has copied its log (Report.copied); None: the subscription is gone."""
+        """Record how far a replay subscription has copied its log (Report.copied); None: the subscription is gone."""
 
-    async def wake(self, topics: Sequence[str]) -> None:
-        """Somebody sends to these topics, and no instance takes the messages."""
+    async def announce(self, kind: Announced, words: Sequence[str]) -> None:
+        """A word has no spaces. Services have the right to announce WAKES only."""
 
-    async def woken(self, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        """Wait for a `wake` after `after`, at most `timeout` seconds. Returns the position for the next call, and
-        the topics, each once. `after` "" means now. Only the last thousand calls are kept."""
-
-    async def tell_answers(self, answers: str) -> None:
-        """Tell other replicas of `meshq signals` what this one decided, as text without a space. Only the last text
-        is kept."""
-
-    async def answers(self, after: str, timeout: float) -> tuple[str, str]:
-        """Wait for a `tell_answers` after `after`, at most `timeout` seconds. Returns the position for the next
-        call, and the text, "" if there is no new one. `after` "" means the beginning."""
-
-    # For operators. No service has the right to write this.
-
-    async def permit(self, words: Sequence[str]) -> None:
-        """Tell all sidecars these words, which have no spaces (core/tap.py)."""
-
-    async def permits(self) -> Sequence[str]:
-        """The words of the last few calls of `permit`."""
+    async def announced(self, kind: Announced, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        """Wait for announcements after the position `after` ("": now), at most `timeout` seconds. Returns the position
+        for the next call, and the words, each once."""
 
 
 class Exchange(Protocol):
@@ -544,21 +538,21 @@ class Exchange(Protocol):
         """Call back if the client hangs up before the answer. Only the last callback counts."""
 
     def forget_request(self) -> None:
-        """Keep only the method of `request`. Thousands may wait for their answers, and somebody else has what they asked."""
+        """Drop all of `request` but its method, to save memory: thousands of exchanges may be waiting for answers."""
 
     def upgrade(self, protocol: str, successor: "Successor") -> bool:
         """Answer 101 and give the connection to `successor`. False, without any effect, if the connection has other
-        requests or is not one of its own."""
+        requests or cannot be handed over, as with HTTP/2."""
 
     def stream(self, response: HttpResponse, successor: "Successor") -> bool:
-        """Answer with `response`, and let `successor` write its body, which ends with the connection. False as for
-        `upgrade`."""
+        """Answer with `response`, and let `successor` write its body, which ends with the connection. Returns False
+        like `upgrade`."""
 
 
 class Successor(Protocol):
     """Continues a connection of the HTTP server in another protocol, or writes the body of an answer. An
-    asyncio.Protocol, which gets `connection_made` and, in `data_received`, the bytes behind the request. The server
-    still counts and closes the connection."""
+    asyncio.Protocol, which gets `connection_made` and, in `data_received`, the bytes that follow the request. The
+    server still counts and closes the connection."""
 
     def connection_made(self, transport: Any) -> None: ...
     def data_received(self, data: bytes) -> None: ...
@@ -567,7 +561,7 @@ class Successor(Protocol):
         """Call back when the connection is lost."""
 
     def drain(self) -> None:
-        """Accept no more requests, finish the others, close."""
+        """Accept no more requests, finish the open ones, then close."""
 
     def abort(self) -> None: ...
     def sweep(self, now: float) -> None:
@@ -575,12 +569,13 @@ class Successor(Protocol):
 
 
 HttpHandler = Callable[[Exchange], None]
-"""May raise Refused instead of an answer."""
+"""A handler may raise Refused instead of responding."""
 
 
 class HttpServer(Protocol):
     async def listen(self, host: str, port: int, handler: HttpHandler) -> int:
-        """Serve on one more address. Port 0 is any free one. Returns the port. Raises OSError if the port is taken."""
+        """Serve on one more address. Port 0 picks a free port. Returns the port. Raises OSError if the port is
+        taken."""
 
     async def close(self, timeout: float) -> None:
         """Accept no more requests, close idle connections, and answer open requests within `timeout` seconds."""
@@ -602,14 +597,14 @@ class CallbackClient(HttpClient, Protocol):
     """Posts results to many receivers in place of one app."""
 
     def has_room(self, callback: Request) -> bool:
-        """Whether it may be posted now. Otherwise it comes again later, and that is no attempt."""
+        """Whether the callback may be posted now. If not, it is delivered again later without using up an attempt."""
 
 
 class NameServer(Protocol):
     """Mesh DNS."""
 
     async def listen(self, host: str, port: int) -> int:
-        """As HttpServer.listen, over UDP and TCP."""
+        """Like `HttpServer.listen`, over UDP and TCP."""
 
     async def close(self) -> None: ...
 
@@ -624,52 +619,52 @@ class Clock(Protocol):
         """Mesh time, Unix milliseconds: the monotonic clock plus an offset. Steps of the wall clock change nothing."""
 
     def learn(self, mesh_ms: int) -> None:
-        """The registry says that mesh time is this now."""
+        """Synchronise with the current mesh time from the registry."""
 
     @property
     def synchronised(self) -> bool:
-        """Whether `learn` was ever called. Two such clocks can be compared."""
+        """Whether `learn` was ever called. Two synchronised clocks can be compared."""
 
 
 class Spans(Protocol):
-    """Traces for a collector. A message belongs to the trace that its `traceparent` names, and where that is not sampled
-    nothing happens here. Where no collector is configured there is no such object, and None in its place."""
+    """Spans for a trace collector. A message belongs to the trace in its `traceparent`; unsampled traces are ignored.
+    Without a collector, None takes the place of this object."""
 
     def call(self, call: Call, ident: str) -> Call:
-        """Begin the span of a call, which `sent` ends; returns the call as a part of that span."""
+        """Begin the span of a call, which `sent` ends. Returns the call with that span's trace context."""
 
     def publish(self, headers: Headers, ident: str, event_topic: str) -> Headers:
-        """The same of an event with these fields, which may have no `traceparent` yet."""
+        """Like `call`, for an event with these fields, which may have no `traceparent` yet."""
 
     def sent(self, ident: str, topic: str, code: str) -> None:
-        """Its sender has an answer or a receipt: a status, an error code of the mesh, or `hung-up`."""
+        """End the span: the sender has an answer or a receipt. `code` is a status, a mesh error code or `hung-up`."""
 
     def start(self, which: Hashable, request: Request, topic: str, fetched: float) -> Request:
-        """Begin the span of an attempt, which `tried` ends; returns the request as a part of that span. `fetched`: when it
-        came from its queue, by the monotonic clock."""
+        """Begin the span of an attempt, which `tried` ends. Returns the request with that span's trace context.
+        `fetched` is the monotonic time at which the request left its queue."""
 
     def tried(
         self, which: Hashable, request: Request, topic: str, outcome: HttpResponse | Failed, then: object
     ) -> None:
-        """`then`: what core/delivery.py decided."""
+        """`then` is the decision of core/delivery.py."""
 
     def happened(self, headers: Headers, what: str, topic: str, ident: str, failed: str = "") -> None:
-        """Something else with the message that has these fields: `dead`, `replay`, `result`."""
+        """Record another step of the message with these fields: `dead`, `replay` or `result`."""
 
     async def close(self) -> None:
-        """Send what there is, within seconds."""
+        """Flush the pending spans, within a few seconds."""
 
 
 class Metrics(Protocol):
-    """Figures of one sidecar. A label never holds text that a caller made up."""
+    """The metrics of one sidecar. A label never holds text that a caller chose."""
 
     def count(self, event: str) -> None:
         """Count a rare event. The names are in meshq.adapters.metrics.EVENTS; a reason may follow a colon:
         `late_reply`, `given_back:selector`."""
 
     def call_answered(self, service: str, route: str, code: str, seconds: float) -> None:
-        """A waited call of this app was answered. `route` is the way it came in; `code` is a status, an error code
-        of the mesh, or `hung-up`."""
+        """A waited call of this app was answered. `route` says how it reached the sidecar; `code` is a status, an error
+        code of the mesh, or `hung-up`."""
 
     def handled(self, topic: str, code: str, seconds: float) -> None:
         """This app handled a message in `seconds`. `code` is a status or the name of a Failure."""

@@ -1,5 +1,5 @@
-"""Writes data back to a registry that lost them: route policies, and versions without an instance. Every process that
-has the right does so. Newer data are never overwritten."""
+"""Writes data back to a registry that lost them: route policies, and versions without an instance. Every process with
+the right to write does this. Newer data are never overwritten."""
 
 import logging
 from collections.abc import Mapping
@@ -9,8 +9,8 @@ from meshq.ports import NotAllowed, Registry, RegistryAway
 
 logger = logging.getLogger(__name__)
 
-ASK = "`meshq control` puts it back if it knew it, and else `meshq route set` does"
-"""Used if this process lacks the right."""
+ASK = "`meshq control` restores it if it has a copy; otherwise use `meshq route set`"
+"""The advice in the log if this process may not write to the registry."""
 
 
 class Restoring:
@@ -20,8 +20,8 @@ class Restoring:
         """Service -> why its data could not be written back."""
 
     async def put_back(self, lost: Mapping[str, Lost]) -> None:
-        """Write back the lost data of each service. After a failure they are still lost in the next picture, and tried
-        again."""
+        """Write back the lost data of each service. After a failure the next picture still lacks them, so the write is
+        retried."""
         self._faults = {service: fault for service, fault in self._faults.items() if service in lost}
         for service, what in lost.items():
             said = _named(service, what)
@@ -33,7 +33,7 @@ class Restoring:
             except RegistryAway as away:
                 fault = ASK if isinstance(away, NotAllowed) else str(away)
                 if self._faults.get(service) != fault:
-                    logger.warning("the registry lost %s, which holds here all the same: %s", said, fault)
+                    logger.warning("the registry lost %s, which this process still applies: %s", said, fault)
                 self._faults[service] = fault
                 if not isinstance(away, NotAllowed):
                     return

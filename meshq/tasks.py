@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 logger = logging.getLogger(__name__)
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 def told_to_stop() -> asyncio.Event:
-    """Set when this process gets SIGTERM or SIGINT."""
+    """An event that is set on SIGTERM or SIGINT."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -25,18 +25,23 @@ def settle(future: "asyncio.Future[T]", result: T) -> None:
         future.set_result(result)
 
 
-async def happens(event: asyncio.Event, within: float | None) -> bool:
-    """Wait until the event is set, for at most `within` seconds. Returns whether it is."""
+async def in_time(work: Awaitable[object], within: float | None) -> bool:
+    """Wait for `work`, and cancel it after `within` seconds. Returns whether it ended in time."""
     try:
         async with asyncio.timeout(within):
-            await event.wait()
+            await work
     except TimeoutError:
         return False
     return True
 
 
+async def happens(event: asyncio.Event, within: float | None) -> bool:
+    """Wait until the event is set, for at most `within` seconds. Returns False after a timeout."""
+    return await in_time(event.wait(), within)
+
+
 def nothing(*_: object) -> None:
-    """For those who must give a function, and have nothing to do."""
+    """Ignore any arguments."""
 
 
 def guarded(callback: Callable[..., object], *args: Any) -> None:
@@ -54,7 +59,7 @@ def soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
 
 
 class Tasks:
-    """Background tasks of one owner. `close` cancels them and waits for their end."""
+    """Background tasks of one owner. `close` cancels them and waits until they have ended."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()

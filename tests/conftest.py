@@ -3,10 +3,12 @@ tests/servers/ for where they come from."""
 
 import os
 import signal
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 
 import pytest
+import uvloop
 from hypothesis import settings
 
 from tests.compat import programs
@@ -42,7 +44,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--one-rabbitmq", action="store_true", help="start one for all processes of -n, not one for each")
 
 
+def _close_and_then_warn(loop: uvloop.Loop) -> None:
+    """uvloop warns of each transport that a test left open, and then closes it. A warning that raises would skip the
+    closing, and `close` would wait for ever."""
+    with warnings.catch_warnings(record=True, action="always") as left_open:
+        super(uvloop.Loop, loop).close()
+    for each in left_open:
+        warnings.warn(each.message, stacklevel=2)
+
+
 def pytest_configure() -> None:
+    uvloop.Loop.close = _close_and_then_warn
     # A CI that cancels a run sends SIGTERM: end as with Ctrl-C, so that the servers and their data go.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # A shell's background jobs ignore SIGINT, and so would every program that the tests start and end with it.

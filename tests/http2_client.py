@@ -61,6 +61,7 @@ class Http2Client:
             self._hear()
 
     def _hear(self) -> None:
+        self.owner.turn()
         written = bytes(self.transport.written)
         self.transport.written.clear()
         while written:

@@ -197,9 +197,19 @@ class MemoryOwner:
         self.closing = False
         self.http2: Http2 | None = None
         self.time = 0.0
+        self._due: list[Callable[[], None]] = []
 
     def now(self) -> float:
         return self.time
+
+    def soon(self, callback: Callable[[], None]) -> None:
+        self._due.append(callback)
+
+    def turn(self) -> None:
+        """Run what an event loop would run in its next turn."""
+        due, self._due = self._due, []
+        for callback in due:
+            callback()
 
     def opened(self, connection: Connection) -> None:
         pass

@@ -12,7 +12,7 @@ from meshq.ports import RegistryAway
 from tests.servers.processes import wait_for
 
 T = TypeVar("T")
-WAITING = ("changed", "woken", "answers")
+WAITING = ("changed", "announced")
 """Its methods that wait for something."""
 
 
@@ -55,6 +55,14 @@ class EmbeddedRegistryHub:
 
     def connect(self) -> EmbeddedRegistry:
         return self._registry
+
+    def clear(self) -> None:
+        """Lose everything, like a Redis without persistence that restarts."""
+        old = self._registry
+        empty = EmbeddedRegistry(old._clock, ttl_ms=old._leases._ttl_ms, chance=old._leases._chance)
+        stays = ("_path", "_written", "_generation", "_changed", "_announced", "_announcements")
+        vars(old).update({name: value for name, value in vars(empty).items() if name not in stays})
+        old.tick()
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

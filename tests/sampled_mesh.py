@@ -12,7 +12,7 @@ from meshq.core.instances import Current, Instance, Load, Snapshot, State
 from meshq.core.names import parse_version
 from meshq.core.policy import Policy
 from meshq.core.reports import Report, Reported, Work
-from meshq.ports import Publication, Published, QueueStats, Registry, RegistryAway
+from meshq.ports import Announced, Publication, Published, QueueStats, Registry, RegistryAway
 from meshq.scaling.sampler import Sampler
 from tests.registries import EmbeddedRegistryHub
 from tests.virtual_time import run
@@ -37,17 +37,13 @@ class AwayRegistry:
         self._check()
         return await self._registry.reports()
 
-    async def woken(self, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+    async def announce(self, kind: Announced, words: Sequence[str]) -> None:
         self._check()
-        return await self._registry.woken(after, timeout)
+        await self._registry.announce(kind, words)
 
-    async def tell_answers(self, answers: str) -> None:
+    async def announced(self, kind: Announced, after: str, timeout: float) -> tuple[str, Sequence[str]]:
         self._check()
-        await self._registry.tell_answers(answers)
-
-    async def answers(self, after: str, timeout: float) -> tuple[str, str]:
-        self._check()
-        return await self._registry.answers(after, timeout)
+        return await self._registry.announced(kind, after, timeout)
 
     async def keep_current(self, service: str, current: Current) -> None:
         self._check()

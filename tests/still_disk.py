@@ -66,7 +66,7 @@ class StillDisk:
 
     def kill_hub(self, hub: EmbeddedHub) -> None:
         """What was not committed is lost, the file is somebody else's."""
-        hub._turns.stop()
+        hub.turns.stop()
         disk = hub._store
         del self._committers[disk._committer]
         with _left_as_it_is(disk._path):

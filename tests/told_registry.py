@@ -8,7 +8,7 @@ from meshq.core.instances import Current, Instance, Load, Renewal, Snapshot, Sta
 from meshq.core.known_subscriptions import Known
 from meshq.core.policy import Policy
 from meshq.core.reports import Report, Reported
-from meshq.ports import Fenced, NotAllowed, RegistryAway
+from meshq.ports import Announced, Fenced, NotAllowed, RegistryAway
 
 NOW_MS = 2_000_000_000_000
 
@@ -35,7 +35,6 @@ class ToldRegistry:
         self.renewing = self.most_renewing = 0
         self._changed = asyncio.Event()
 
-    async def open(self) -> None: ...
     async def close(self) -> None: ...
 
     def _check(self, generation: int | None = None) -> None:
@@ -134,13 +133,14 @@ class ToldRegistry:
         self._check()
         self.said.append(("copied", queue, copied))
 
-    async def wake(self, topics: Sequence[str]) -> None:
+    async def announce(self, kind: Announced, words: Sequence[str]) -> None:
+        assert kind is Announced.WAKES
         if self.waking is not None:
             await self.waking.wait()
         self._check()
-        self.said.append(("wake", *topics))
+        self.said.append(("wake", *words))
 
-    async def woken(self, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+    async def announced(self, kind: Announced, after: str, timeout: float) -> tuple[str, Sequence[str]]:
         raise NotImplementedError("for whoever scales")
 
     async def snapshot(self) -> Snapshot:

@@ -1,1 +1,1 @@
-"""Adapters to the outside: one file or folder for each outside library."""
+"""Adapters to the outside world: one module or package for each external library."""

@@ -1,5 +1,4 @@
-"""Chooses adapters by the URLs of the settings. It imports only the chosen ones, so a sidecar loads no code that it
-does not use."""
+"""Picks adapters by the URLs in the settings. Only the chosen ones are imported, so a sidecar loads no unused code."""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -11,7 +10,7 @@ from meshq.ports import Broker, Clock, Registry, Spans, Spool, Store
 logger = logging.getLogger(__name__)
 
 Password = Callable[[], str]
-"""Returns the password for the next connection. Without it, the password in the URL is used."""
+"""Returns the password for the next connection. Without such a function, the password in the URL is used."""
 
 
 def broker(url: str, name: str, service: str, clock: Clock, tls: Files, password: Password | None = None) -> Broker:
@@ -59,9 +58,9 @@ def spool(directory: Path | None, limit: int) -> Spool | None:
 
 
 def spans(environment: Mapping[str, str], who: Mapping[str, str], clock: Clock, broker: str = "") -> Spans | None:
-    """Traces, where the variables of OpenTelemetry name a collector. `who` are attributes of its resource: whatever
-    OTEL_SERVICE_NAME says to the app, a sidecar is its service's. `broker` as OpenTelemetry calls it. The SDK reads the
-    other variables itself."""
+    """The tracer, or None unless OpenTelemetry's environment variables name a collector. `who` holds resource
+    attributes. They override OTEL_SERVICE_NAME, which may be meant for the app: a sidecar reports under its service's
+    name. `broker` is the value of `messaging.system`. The SDK reads the other variables itself."""
     if not any(environment.get(f"OTEL_EXPORTER_OTLP_{which}ENDPOINT") for which in ("", "TRACES_")):
         return None
     off = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"

@@ -4,14 +4,14 @@ import time
 from collections import deque
 
 SAMPLES = 8
-"""The offset comes from so many answers of the registry: 40 s of renewals."""
+"""The number of registry answers from which the offset is estimated: 40 s of renewals."""
 FARTHEST_BEHIND_MS = 4000
 """A registry call takes 2 s at most. So if an answer seems older than this, the registry's clock has moved."""
 
 
 class SystemClock:
-    """`ports.Clock` on the monotonic clock. The wall clock is read once, at the start, so later steps of it change
-    nothing."""
+    """`ports.Clock` on the monotonic clock. The wall clock is read once, at the start, so a later clock step has no
+    effect."""
 
     def __init__(self) -> None:
         self._offset = time.time() * 1000 - time.monotonic() * 1000
@@ -23,8 +23,8 @@ class SystemClock:
         return int(time.monotonic() * 1000 + self._offset)
 
     def learn(self, mesh_ms: int) -> None:
-        """An answer has the time at which it was sent, so every sample is late by the answer's way here. The largest
-        sample came the quickest: the best of the last few counts."""
+        """Each sample lags by the time that the registry's answer spent in transit. The largest recent sample had the
+        shortest transit, so it becomes the offset."""
         sample = mesh_ms - time.monotonic() * 1000
         if self._offsets and max(self._offsets) - sample > FARTHEST_BEHIND_MS:
             self._offsets.clear()

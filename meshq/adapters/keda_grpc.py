@@ -1,7 +1,7 @@
 """The gRPC server of KEDA's external scaler contract (keda_proto/externalscaler.proto), with all five calls.
 
-A stream ends with its client, or when the client no longer answers pings. When this server stops, its streams end
-without an error: then KEDA reconnects after two seconds, but ever later after an error."""
+A stream ends with its client, or when the client no longer answers pings. When this server stops, it ends its streams
+without an error, because KEDA then reconnects after two seconds; after an error KEDA backs off."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -16,9 +16,11 @@ from meshq.core.errors import Code, Refused, refuse
 from meshq.core.names import show_server
 
 SERVICE = "externalscaler.ExternalScaler"
+METRIC = "desired_replicas"
+"""The only metric. Its target is 1 for each replica."""
 MOST_STREAMS = 10_000
 GRACE = 2.0
-"""Seconds in which running calls may end when the server stops."""
+"""Seconds that running calls get to finish when the server stops."""
 OPTIONS = (
     ("grpc.so_reuseport", 0),  # otherwise a second server on the same port would silently take half of the calls
     ("grpc.max_receive_message_length", 64 * 1024),
@@ -35,15 +37,12 @@ _STATUS = {
 
 
 class ExternalScaler(Protocol):
-    """meshq.scaling.keda.KedaScaler. `metadata` is that of the trigger. Raises Refused with a code of _STATUS."""
-
-    metric: str
-    target: int
+    """meshq.scaling.keda.KedaScaler. `metadata` is the KEDA trigger's. The methods raise Refused with a code in
+    _STATUS."""
 
     def close(self) -> None: ...
     def check(self, metadata: Mapping[str, str]) -> None: ...
     def desired(self, metadata: Mapping[str, str]) -> int: ...
-    def is_active(self, metadata: Mapping[str, str]) -> bool: ...
     def activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]: ...
 
 
@@ -105,16 +104,16 @@ class KedaServer:
             finally:
                 self._streams -= 1
 
-        return _method(grpc.unary_stream_rpc_method_handler, call, request, response)
+        return grpc.unary_stream_rpc_method_handler(call, request.FromString, response.SerializeToString)
 
     def _is_active(self, asked: pb.ScaledObjectRef) -> pb.IsActiveResponse:
-        return pb.IsActiveResponse(result=self._scaler.is_active(asked.scalerMetadata))
+        return pb.IsActiveResponse(result=self._scaler.desired(asked.scalerMetadata) > 0)
 
     def _metrics(self, asked: pb.GetMetricsRequest) -> pb.GetMetricsResponse:
         """There is one metric. KEDA expects it under the name that its HPA asks for."""
         replicas = self._scaler.desired(asked.scaledObjectRef.scalerMetadata)
         value = pb.MetricValue(
-            metricName=asked.metricName or self._scaler.metric, metricValue=replicas, metricValueFloat=float(replicas)
+            metricName=asked.metricName or METRIC, metricValue=replicas, metricValueFloat=float(replicas)
         )
         return pb.GetMetricsResponse(metricValues=[value])
 
@@ -130,8 +129,7 @@ class KedaServer:
 
     def _specs(self, asked: pb.ScaledObjectRef) -> pb.GetMetricSpecResponse:
         self._scaler.check(asked.scalerMetadata)
-        target = self._scaler.target
-        spec = pb.MetricSpec(metricName=self._scaler.metric, targetSize=target, targetSizeFloat=float(target))
+        spec = pb.MetricSpec(metricName=METRIC, targetSize=1, targetSizeFloat=1.0)
         return pb.GetMetricSpecResponse(metricSpecs=[spec])
 
 
@@ -142,11 +140,7 @@ def _once(answer: Callable[[Any], Any], request: Any, response: Any) -> Any:
         except Refused as refused:
             await _abort(context, refused)
 
-    return _method(grpc.unary_unary_rpc_method_handler, call, request, response)
-
-
-def _method(kind: Any, answer: Any, request: Any, response: Any) -> Any:
-    return kind(answer, request_deserializer=request.FromString, response_serializer=response.SerializeToString)
+    return grpc.unary_unary_rpc_method_handler(call, request.FromString, response.SerializeToString)
 
 
 async def _abort(context: Any, refused: Refused) -> None:

@@ -1,22 +1,27 @@
-"""The Kubernetes API, as far as meshq needs it. For scaling: the /scale of Deployments, the deletion cost of their
-pods, other programs that scale them, and the server of external metrics. For the webhook: a Secret, and the certificates
-that the API trusts. For the gateway: all objects of some kinds as JSON, and their statuses. Errors say what to do.
+"""The parts of the Kubernetes API that meshq uses. For scaling: the /scale of Deployments, the deletion cost of their
+pods, other programs that scale them, and the server of external metrics. For the webhook: a Secret, and the
+certificates that the API trusts. For the gateway: all objects of some kinds as JSON, and their statuses. Errors say
+what to do.
 
 The official client takes 160 MB and 3 s to start, most of it for kinds that meshq does not use. Only programs that
 import this module pay for that."""
 
+import asyncio
 import json
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
+from aiohttp.client_proto import ResponseHandler
 from kubernetes.aio import client
 from kubernetes.aio.client.exceptions import ApiException, ConflictException, NotFoundException
+from kubernetes.aio.client.rest import RESTClientObject
 
 from meshq.core.scaling.deployment import ClusterFault, Pod, Scale
 
@@ -30,7 +35,7 @@ class ServiceAccount(NamedTuple):
     token: Path
     """The file with the token. Kubernetes renews it while this process runs."""
     ca: Path
-    """The certificate of the API's authority."""
+    """The CA certificate of the API server."""
 
 
 def in_cluster(environment: Mapping[str, str], folder: Path = FOLDER) -> ServiceAccount:
@@ -53,11 +58,11 @@ def configuration(access: ServiceAccount) -> client.Configuration:
         host=access.url,
         api_key={"BearerToken": _header(access)},
         ssl_ca_cert=str(access.ca),
-        # Proxies of the environment do not lead to the API.
+        # The API is not reachable through the proxies that the environment names.
         client_session_kwargs={"trust_env": False},
     )
-    # The authorities of many clusters lack extensions that Python 3.13 and later demand. Chain and host name are still
-    # checked.
+    # The CA certificates of many clusters lack extensions that Python 3.13 and later demand. Chain and host name are
+    # still checked.
     made.disable_strict_ssl_verification = True
     made.refresh_api_key_hook = lambda held: held.api_key.update(BearerToken=_header(access))  # type: ignore[assignment]
     return made
@@ -68,27 +73,47 @@ def _header(access: ServiceAccount) -> str:
 
 
 SECONDS = 5.0
-"""The longest time for one request."""
+"""The timeout of one request."""
 COST = "controller.kubernetes.io/pod-deletion-cost"
 EXTERNAL_METRICS = "v1beta1.external.metrics.k8s.io"
 MERGE = "application/merge-patch+json"
 APPLY = "application/apply-patch+yaml"
 LIST_SECONDS = 30.0
-"""For all objects of a kind."""
+"""The timeout for listing all objects of a kind."""
 WATCH_SECONDS = 300
-"""How long one stream of changes lasts."""
+"""How long one watch lasts."""
 SILENCE = 90.0
-"""Seconds without a word after which the connection of such a stream counts as dead. Kubernetes says about once a minute that
-there is nothing new (a bookmark)."""
+"""Seconds of silence after which a watch's connection counts as dead. Kubernetes sends a bookmark about once a
+minute."""
 MAX_EVENT = 1000
-"""Characters. Kubernetes takes 1024."""
+"""Most characters in an Event's message. Kubernetes accepts 1024."""
 STRATEGIC = "application/strategic-merge-patch+json"
-"""Which changes items of a list by their names."""
+"""A patch that merges list items by name."""
 
 
 class Secret(NamedTuple):
     values: Mapping[str, bytes]
     version: str
+
+
+class _AbruptHandler(ResponseHandler):
+    def close(self) -> None:
+        self.abort()
+
+
+class _RestClient(RESTClientObject):
+    async def request(self, *args: Any, **more: Any) -> Any:
+        """The timeout is SECONDS unless the request names another. The library's own is five minutes."""
+        more["_request_timeout"] = more.get("_request_timeout") or SECONDS
+        return await super().request(*args, **more)  # type: ignore[no-untyped-call]
+
+    def _create_connector(self) -> aiohttp.TCPConnector:
+        """Its connections end without waiting for the server's TLS goodbye. aiohttp forgets a connection that waits for
+        it, such as that of a cancelled watch, and the socket would outlive `close`."""
+        connector = super()._create_connector()
+        handler: type[ResponseHandler] = _AbruptHandler
+        connector._factory = partial(handler, loop=asyncio.get_running_loop())
+        return connector
 
 
 class Kubernetes:
@@ -98,6 +123,7 @@ class Kubernetes:
         self._where = access.url
         with translated(self._where, "the service account"):
             self._api = client.ApiClient(configuration(access))
+            self._api.rest_client = _RestClient(self._api.configuration)
         self._apps = client.AppsV1Api(self._api)
         self._core = client.CoreV1Api(self._api)
         self._autoscaling = client.AutoscalingV2Api(self._api)
@@ -110,7 +136,7 @@ class Kubernetes:
 
     async def scale(self, namespace: str, deployment: str) -> Scale:
         with translated(self._where, f"Deployment {namespace}/{deployment}"):
-            found = await self._apps.read_namespaced_deployment_scale(deployment, namespace, _request_timeout=SECONDS)
+            found = await self._apps.read_namespaced_deployment_scale(deployment, namespace)
         # The answer leaves out a count of 0.
         replicas = (found.spec and found.spec.replicas) or 0
         selector = (found.status and found.status.selector) or ""
@@ -120,27 +146,23 @@ class Kubernetes:
         """Raises ClusterFault also if another client has changed the Deployment since `version`."""
         change = {"metadata": {"resourceVersion": version}, "spec": {"replicas": replicas}}
         with translated(self._where, f"Deployment {namespace}/{deployment}"):
-            await self._apps.patch_namespaced_deployment_scale(
-                deployment, namespace, change, _content_type=MERGE, _request_timeout=SECONDS
-            )
+            await self._apps.patch_namespaced_deployment_scale(deployment, namespace, change, _content_type=MERGE)
 
     async def pods(self, namespace: str, selector: str) -> Sequence[Pod]:
-        """The pods that run or will run, without finished ones."""
+        """The matching pods, except finished ones."""
         with translated(self._where, f"the pods {selector} of {namespace}"):
-            found = await self._core.list_namespaced_pod(namespace, label_selector=selector, _request_timeout=SECONDS)
+            found = await self._core.list_namespaced_pod(namespace, label_selector=selector)
         return [_pod(each) for each in found.items if not _is_over(each)]
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         change = {"metadata": {"annotations": {COST: str(cost)}}}
         with translated(self._where, f"Pod {namespace}/{pod}"):
-            await self._core.patch_namespaced_pod(pod, namespace, change, _content_type=MERGE, _request_timeout=SECONDS)
+            await self._core.patch_namespaced_pod(pod, namespace, change, _content_type=MERGE)
 
     async def scalers(self, namespace: str, deployment: str) -> Sequence[str]:
         """Other programs that scale the Deployment: `HorizontalPodAutoscaler orders`, `ScaledObject orders`."""
         with translated(self._where, f"the HorizontalPodAutoscalers of {namespace}"):
-            found = await self._autoscaling.list_namespaced_horizontal_pod_autoscaler(
-                namespace, _request_timeout=SECONDS
-            )
+            found = await self._autoscaling.list_namespaced_horizontal_pod_autoscaler(namespace)
         targets = [(each.metadata, each.spec and each.spec.scale_target_ref) for each in found.items]
         names = [
             f"HorizontalPodAutoscaler {metadata.name if metadata else ''}"
@@ -150,11 +172,11 @@ class Kubernetes:
         return [*names, *[f"ScaledObject {name}" for name in await self._scaled_objects(namespace, deployment)]]
 
     async def _scaled_objects(self, namespace: str, deployment: str) -> Sequence[str]:
-        """Their names; none if KEDA is not installed."""
+        """The names of the Deployment's ScaledObjects; empty if KEDA is not installed."""
         with translated(self._where, f"the ScaledObjects of {namespace}"):
             try:
                 found: Any = await self._custom.list_namespaced_custom_object(
-                    "keda.sh", "v1alpha1", namespace, "scaledobjects", _request_timeout=SECONDS
+                    "keda.sh", "v1alpha1", namespace, "scaledobjects"
                 )
             except NotFoundException:
                 return []
@@ -169,7 +191,7 @@ class Kubernetes:
         """`namespace/service` of the server of the external metrics API; None if there is none."""
         with translated(self._where, f"APIService {EXTERNAL_METRICS}"):
             try:
-                found = await self._registration.read_api_service(EXTERNAL_METRICS, _request_timeout=SECONDS)
+                found = await self._registration.read_api_service(EXTERNAL_METRICS)
             except NotFoundException:
                 return None
         service = found.spec and found.spec.service
@@ -177,37 +199,33 @@ class Kubernetes:
 
     async def secret(self, namespace: str, name: str) -> Secret:
         with translated(self._where, f"Secret {namespace}/{name}"):
-            found = await self._core.read_namespaced_secret(name, namespace, _request_timeout=SECONDS)
+            found = await self._core.read_namespaced_secret(name, namespace)
             values = {key: b64decode(value) for key, value in (found.data or {}).items()}
         return Secret(values, (found.metadata and found.metadata.resource_version) or "")
 
     async def set_secret(self, namespace: str, name: str, new: Secret) -> None:
-        """Also a fault if it has another `version` now, because another client has changed it."""
+        """Raises ClusterFault also if another client has changed the Secret since `new.version`."""
         data = {key: b64encode(value).decode() for key, value in new.values.items()}
         change = {"metadata": {"resourceVersion": new.version}, "data": data}
         with translated(self._where, f"Secret {namespace}/{name}"):
-            await self._core.patch_namespaced_secret(
-                name, namespace, change, _content_type=MERGE, _request_timeout=SECONDS
-            )
+            await self._core.patch_namespaced_secret(name, namespace, change, _content_type=MERGE)
 
     async def trust(self, name: str, authorities: bytes) -> None:
-        """Let the API check the certificates of a MutatingWebhookConfiguration's webhooks against these, in PEM."""
+        """Set `authorities` (PEM) as the CA bundle of every webhook in a MutatingWebhookConfiguration."""
         bundle = b64encode(authorities).decode()
         with translated(self._where, f"MutatingWebhookConfiguration {name}"):
-            found = await self._admission.read_mutating_webhook_configuration(name, _request_timeout=SECONDS)
+            found = await self._admission.read_mutating_webhook_configuration(name)
             others = [each.name for each in found.webhooks or () if each.client_config.ca_bundle != bundle]
             if others:
                 change = {"webhooks": [{"name": each, "clientConfig": {"caBundle": bundle}} for each in others]}
-                await self._admission.patch_mutating_webhook_configuration(
-                    name, change, _content_type=STRATEGIC, _request_timeout=SECONDS
-                )
+                await self._admission.patch_mutating_webhook_configuration(name, change, _content_type=STRATEGIC)
 
-    # --- a meshq.gateway.kube.follow.Cluster -------------------------------------------------------------------------------
+    # --- meshq.gateway.kube.follow.KubernetesApi ----------------------------------------------------------------------
 
     async def objects(self, path: str) -> tuple[Sequence[Any], str]:
         with translated(self._where, path):
             try:
-                answer = await self._ask("GET", path, LIST_SECONDS)
+                answer = await self._ask("GET", path, seconds=LIST_SECONDS)
             except NotFoundException:
                 return [], ""
             found = json.loads(await answer.read())
@@ -218,29 +236,29 @@ class Kubernetes:
         path = f"{path}{more}watch=1&allowWatchBookmarks=1&resourceVersion={version}&timeoutSeconds={WATCH_SECONDS}"
         limits = aiohttp.ClientTimeout(total=WATCH_SECONDS + SECONDS, sock_read=SILENCE)
         with translated(self._where, path):
-            answer = await self._ask("GET", path, limits)
+            answer = await self._ask("GET", path, seconds=limits)
             async with answer:
-                with suppress(TimeoutError):  # whoever follows the changes reads everything again when they end
+                with suppress(TimeoutError):  # the caller lists everything again when the watch ends
                     async for line in answer.content:
                         found = json.loads(line)
                         if found["type"] == "ERROR":  # for instance because the version is too old
                             told = found["object"].get("message")
-                            raise ClusterFault(f"the Kubernetes API tells no changes: {told}")
+                            raise ClusterFault(f"the Kubernetes API ended the watch: {told}")
                         if found["type"] != "BOOKMARK":
                             yield found["type"], _lean(found["object"])
 
     async def apply(self, path: str, wanted: Mapping[str, Any]) -> None:
         with translated(self._where, path):
-            await self._ask("PATCH", f"{path}?fieldManager=meshq-gateway&force=true", SECONDS, wanted, APPLY)
+            await self._ask("PATCH", f"{path}?fieldManager=meshq-gateway&force=true", wanted, APPLY)
 
     async def delete(self, path: str) -> None:
         with translated(self._where, path), suppress(NotFoundException):
-            await self._ask("DELETE", path, SECONDS)
+            await self._ask("DELETE", path)
 
     async def set_status(self, path: str, version: str, status: Mapping[str, Any]) -> None:
         change = {"metadata": {"resourceVersion": version}, "status": status}
         with translated(self._where, path), suppress(ConflictException, NotFoundException):
-            await self._ask("PATCH", f"{path}/status", SECONDS, change, MERGE)
+            await self._ask("PATCH", f"{path}/status", change, MERGE)
 
     async def warn(self, ingress: Mapping[str, Any], message: str) -> None:
         metadata = ingress["metadata"]
@@ -260,17 +278,17 @@ class Kubernetes:
         }
         path = f"/api/v1/namespaces/{metadata['namespace']}/events"
         with translated(self._where, path), suppress(ConflictException):
-            await self._ask("POST", path, SECONDS, event)
+            await self._ask("POST", path, event)
 
     async def _ask(
         self,
         method: str,
         path: str,
-        seconds: float | aiohttp.ClientTimeout,
         body: object = None,
         kind: str = "application/json",
+        seconds: float | aiohttp.ClientTimeout | None = None,
     ) -> aiohttp.ClientResponse:
-        """The answer to GET is still to be read. Raises ApiException."""
+        """For GET, the caller must read the body. Raises ApiException."""
         headers = {"Accept": "application/json", "Content-Type": kind}
         made = await self._api.param_serialize(
             method, path, header_params=headers, body=body, auth_settings=["BearerToken"]
@@ -285,7 +303,7 @@ class Kubernetes:
 
 
 def _lean(found: Any) -> Any:
-    """Without what only lists leave out, and without the history of its fields, which is most of many an object."""
+    """Drop `apiVersion` and `kind`, which list items lack anyway, and `managedFields`, often most of an object."""
     metadata = {key: value for key, value in found["metadata"].items() if key != "managedFields"}
     return {**{key: value for key, value in found.items() if key not in ("apiVersion", "kind")}, "metadata": metadata}
 
@@ -323,8 +341,8 @@ RIGHTS = (
 
 @contextmanager
 def translated(where: str, what: str) -> Iterator[None]:
-    """Turns every error into ClusterFault. `where` is the API's URL. `what` is the thing in question, such as
-    `Deployment shop/orders`."""
+    """Turns every error into ClusterFault. `where` is the API's URL. `what` names the object, such as `Deployment
+    shop/orders`."""
     try:
         yield
     except ApiException as error:
@@ -342,7 +360,7 @@ def _answered(error: ApiException, what: str) -> str:
     match error.status:
         case 401:
             return "the Kubernetes API does not accept the pod's token: does its service account still exist?"
-        case 403 if lacking:  # others are full quotas, or namespaces that are being deleted
+        case 403 if lacking:  # other 403s mean a full quota or a terminating namespace
             return f"the service account lacks a right: {right}; {RIGHTS}"
         case 404:
             return f"{what} does not exist"

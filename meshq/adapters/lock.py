@@ -8,13 +8,13 @@ from pathlib import Path
 
 
 class Unusable(Exception):
-    """Data on the disk cannot be used: another process has them, for example, or they are damaged. The message says why
-    and what to do."""
+    """The data on disk cannot be used, for example because another process has locked them or they are damaged. The
+    message says why and what to do."""
 
 
 def hold(lock: Path, what: Path) -> int:
     """Lock the file `lock` until this process ends or closes the returned descriptor. The file and its folder are
-    made if necessary, and stay. The message names the protected data by `what`. Raises Unusable."""
+    created if necessary and never removed. Raises Unusable, whose message names the protected data as `what`."""
     try:
         lock.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = _open(lock)
@@ -31,7 +31,7 @@ def hold(lock: Path, what: Path) -> int:
     except OSError as error:
         os.close(fd)
         raise Unusable(f"{what} cannot be locked: {error}") from error
-    with suppress(OSError):  # only the message needs the number, and the disk may be full or read-only
+    with suppress(OSError):  # only the error message needs the pid, and the disk may be full or read-only
         os.ftruncate(fd, 0)
         os.pwrite(fd, b"%d\n" % os.getpid(), 0)
     return fd

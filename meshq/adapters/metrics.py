@@ -1,19 +1,19 @@
 """ports.Metrics on prometheus-client: `/metrics` of the sidecar and of `meshq signals`.
 
-Buckets begin below a millisecond, because a call between pods of one node takes less. Labels hold only services of the
-registry, topics, statuses and codes, never a path or a caller's text. An unknown figure has no series.
+Buckets start below a millisecond, because a call between pods of one node takes less. Labels hold only registered
+services, topics, statuses and codes, never a path or a caller's text. An unknown figure has no series.
 
-Counts are kept in plain lists, and become metrics when they are read. The library's own counters and histograms lock
-for each of their parts, which costs more than reading the message, and add a series each with the time of their
-making."""
+Counts are kept in plain lists, and become metrics when they are read. The library's own counters and histograms take a
+lock for every value, which costs more than parsing the message, and each adds a `_created` series."""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, Gauge, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
-from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
@@ -36,7 +36,7 @@ EVENTS = {
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages delivered again after their consumer was lost"),
     "given_back": ("given_back", "Messages given back: not-ready, selector, or repeat for another attempt"),
-    "key_repeated": ("repeated_keys", "Messages not handled because their idempotency key had been"),
+    "key_repeated": ("repeated_keys", "Messages not handled because their idempotency key was already used"),
     "store_away": ("store_away", "Times that the store of idempotency keys did not answer for a message"),
     "dead_lettered": ("dead_lettered", "Messages moved to the dead letters"),
     "retried": ("retries", "Durable messages to be tried again"),
@@ -63,13 +63,13 @@ WITH_REASON = frozenset({"given_back", "dead_lettered", "mirror_failed"})
 
 
 MOST_ROWS = 2000
-"""Most rows of one metric. Publishers choose the names of events, and apps choose statuses, so there could be any
-number."""
+"""Most label sets of one metric. Publishers choose event names and apps choose statuses, so nothing else bounds
+them."""
 OTHER = "other"
-"""The label for all further rows."""
+"""The value of every label once MOST_ROWS is reached."""
 
 
-class _Requests(Collector):
+class _Requests:
     """`<name>_requests_total{<labels>}` and `<name>_request_seconds{<first label>}`."""
 
     def __init__(self, name: str, labels: tuple[str, ...], counted: str, timed: str) -> None:
@@ -103,26 +103,17 @@ class _Requests(Collector):
 
 
 def _cumulative(bounds: Sequence[float], buckets: list[int]) -> list[tuple[str, float]]:
-    seen, rows = 0, []
-    for bound, count in zip((*map(floatToGoString, bounds), "+Inf"), buckets, strict=True):
-        seen += count
-        rows.append((bound, float(seen)))
-    return rows
+    return list(zip((*map(floatToGoString, bounds), "+Inf"), map(float, accumulate(buckets)), strict=True))
 
 
-class _Computed(Collector):
-    """Metrics that a function makes when they are read."""
-
-    def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
-        self._make = make
-
-    def collect(self) -> Iterable[Metric]:
-        return self._make()
+def _build_info(**labels: str) -> Metric:
+    info = GaugeMetricFamily("meshq_build_info", "The running version; always 1", labels=list(labels))
+    info.add_metric(list(labels.values()), 1)
+    return info
 
 
 class PrometheusMetrics:
     def __init__(self) -> None:
-        self.registry = CollectorRegistry()
         self._calls = _Requests(
             "outbound",
             ("service", "route", "code"),
@@ -132,21 +123,10 @@ class PrometheusMetrics:
         self._handled = _Requests(
             "inbound", ("topic", "code"), "Messages this app handled", "Time that the app took for a message"
         )
-        self.registry.register(self._calls)
-        self.registry.register(self._handled)
         self._events = dict.fromkeys(EVENTS.keys() - WITH_REASON, 0)
         """`<event>` or `<event>:<reason>` -> its count."""
-        self.registry.register(_Computed(self._collect_events))
-
-    def _collect_events(self) -> Iterable[Metric]:
-        families = {
-            event: CounterMetricFamily(f"meshq_{name}", help, labels=["reason"] if event in WITH_REASON else [])
-            for event, (name, help) in EVENTS.items()
-        }
-        for counted, count in self._events.items():
-            event, _, reason = counted.partition(":")
-            families[event].add_metric([reason] if reason else [], count)
-        return families.values()
+        self._computed: list[Callable[[], Metric]] = []
+        """Each function makes one metric at each scrape."""
 
     def count(self, event: str) -> None:
         self._events[event] = self._events.get(event, 0) + 1
@@ -158,81 +138,85 @@ class PrometheusMetrics:
         self._handled.observe((topic, code), seconds)
 
     def gauge(self, name: str, help: str, value: Callable[[], float]) -> None:
-        """A gauge that is computed when it is read."""
-        Gauge(f"meshq_{name}", help, registry=self.registry).set_function(value)
+        """A gauge that is computed at each scrape."""
+        self._computed.append(lambda: GaugeMetricFamily(f"meshq_{name}", help, value=float(value())))
 
     def counts(self, name: str, help: str, label: str, value: Callable[[], Mapping[str, int]]) -> None:
-        """Counters of other code, read on demand: `meshq_<name>_total{<label>}`. Labels never come from callers."""
+        """Counters kept elsewhere and read at each scrape: `meshq_<name>_total{<label>}`. Labels never come from
+        callers."""
 
-        def collect() -> Iterable[Metric]:
+        def compute() -> Metric:
             counter = CounterMetricFamily(f"meshq_{name}", help, labels=[label])
             for each, count in value().items():
                 counter.add_metric([each], count)
-            return [counter]
+            return counter
 
-        self.registry.register(_Computed(collect))
+        self._computed.append(compute)
 
     def info(self, **labels: str) -> None:
-        Gauge("meshq_build_info", "The running version; always 1", list(labels), registry=self.registry).labels(
-            **labels
-        ).set(1)
+        self._computed.append(lambda: _build_info(**labels))
+
+    def collect(self) -> Iterator[Metric]:
+        yield from self._calls.collect()
+        yield from self._handled.collect()
+        families = {
+            event: CounterMetricFamily(f"meshq_{name}", help, labels=["reason"] if event in WITH_REASON else [])
+            for event, (name, help) in EVENTS.items()
+        }
+        for counted, count in self._events.items():
+            event, _, reason = counted.partition(":")
+            families[event].add_metric([reason] if reason else [], count)
+        yield from families.values()
+        yield from (compute() for compute in self._computed)
 
     def render(self) -> bytes:
         """The text exposition format 0.0.4."""
-        return generate_latest(self.registry)
+        return generate_latest(self)
 
 
 PASS_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 
 Rows = Callable[[], Iterable[tuple[tuple[str, ...], Mapping[str, float]]]]
-"""The labels of each topic -> gauge -> value."""
+"""Yields, for each topic, its labels and a map of gauge name -> value."""
 
 
+@dataclass(eq=False)
 class SignalMetrics:
-    """`gauges` has names, without their prefix, and help texts. `leading` is None if no replica scales, so that there
-    is no leader."""
+    """`gauges` maps names without their prefix to help texts. `leading` returns None if no replica scales, because then
+    there is no leader."""
 
-    def __init__(
-        self,
-        gauges: Mapping[str, str],
-        labels: tuple[str, ...],
-        rows: Rows,
-        leading: Callable[[], bool | None],
-        version: str,
-    ) -> None:
-        self._gauges = gauges
-        self._labels = labels
-        self._rows = rows
-        self._leading = leading
+    gauges: Mapping[str, str]
+    labels: tuple[str, ...]
+    rows: Rows
+    leading: Callable[[], bool | None]
+    version: str
+
+    def __post_init__(self) -> None:
         self._buckets = [0] * (len(PASS_SECONDS) + 1)
         self._total = 0.0
-        self._registry = CollectorRegistry()
-        self._registry.register(_Computed(self._collect))
-        Gauge("meshq_build_info", "The running version; always 1", ["version"], registry=self._registry).labels(
-            version
-        ).set(1)
 
     def pass_took(self, seconds: float) -> None:
         self._buckets[bisect_left(PASS_SECONDS, seconds)] += 1
         self._total += seconds
 
-    def _collect(self) -> Iterator[Metric]:
+    def collect(self) -> Iterator[Metric]:
         families = {
-            name: GaugeMetricFamily(f"meshq_scale_{name}", help, labels=self._labels)
-            for name, help in self._gauges.items()
+            name: GaugeMetricFamily(f"meshq_scale_{name}", help, labels=self.labels)
+            for name, help in self.gauges.items()
         }
-        for labels, values in self._rows():
+        for labels, values in self.rows():
             for name, value in values.items():
                 families[name].add_metric(labels, value)
         yield from families.values()
-        leading = self._leading()
+        leading = self.leading()
         if leading is not None:
             help = "1 if this replica acts for all replicas"
             yield GaugeMetricFamily("meshq_signals_leader", help, value=float(leading))
         passes = HistogramMetricFamily("meshq_signals_pass_seconds", "Time to look at every topic")
         passes.add_metric([], _cumulative(PASS_SECONDS, self._buckets), self._total)
         yield passes
+        yield _build_info(version=self.version)
 
     def render(self) -> bytes:
         """The text exposition format 0.0.4 (metrics.CONTENT_TYPE)."""
-        return generate_latest(self._registry)
+        return generate_latest(self)

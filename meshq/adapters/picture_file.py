@@ -30,9 +30,9 @@ def cache_folder(environment: Mapping[str, str]) -> Path | None:
 
 
 class PictureFile:
-    """The file of one mesh at one registry. Several sidecars may share it; the last one to write wins. `private`: only
-    this user may write to the folder. A pod's volume may be open to others. `load` and `save` may be called from one
-    thread at a time, and never raise."""
+    """The file of one mesh at one registry. Several sidecars may share it; the last one to write wins. `private`
+    requires that only this user can write to the folder, which a pod's volume may not satisfy. `load` and `save` may be
+    called from one thread at a time, and never raise."""
 
     def __init__(self, folder: Path, registry_url: str, mesh: str, *, private: bool) -> None:
         # Hashed, because the URL may hold a password.
@@ -40,7 +40,7 @@ class PictureFile:
         self._path = folder / f"picture-{name}"
         self._private = private
         self._fault = ""
-        """The last warning about writing the file."""
+        """The last write error, so that it is logged only once."""
 
     def load(self) -> KeptPicture | None:
         """None if there is no usable file."""
@@ -55,22 +55,17 @@ class PictureFile:
     def save(self, picture: Snapshot, saved_ms: int) -> None:
         try:
             self._write(encode_picture(picture, saved_ms))
-        except OSError as error:
-            self._say(f"{error.strerror or error}")
-        except ValueError as error:
-            self._say(str(error))
+        except (OSError, ValueError) as error:
+            before, self._fault = self._fault, getattr(error, "strerror", None) or str(error)
+            if self._fault != before:
+                logger.warning(
+                    "the picture of the mesh cannot be kept in %s (%s), so a start without the registry begins with none; "
+                    "set MESHQ_SPOOL_DIR to a directory that can be written",
+                    self._path,
+                    self._fault,
+                )
         else:
             self._fault = ""
-
-    def _say(self, fault: str) -> None:
-        if fault != self._fault:
-            self._fault = fault
-            logger.warning(
-                "the picture of the mesh cannot be kept in %s (%s), so a start without the registry begins with none; "
-                "set MESHQ_SPOOL_DIR to a directory that can be written",
-                self._path,
-                fault,
-            )
 
     def _read(self) -> bytes:
         """Raises OSError, ValueError."""
@@ -90,8 +85,7 @@ class PictureFile:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._check_folder()
         new = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
-        with suppress(FileNotFoundError):
-            new.unlink()
+        new.unlink(missing_ok=True)
         descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
             with os.fdopen(descriptor, "wb") as file:

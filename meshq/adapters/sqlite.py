@@ -3,18 +3,15 @@ use it.
 
 New changes gather during a commit, so under load many changes share one sync (group commit). If a commit fails, for
 example on a full disk, all its changes are undone. New messages among them are refused, because their senders wait for
-an answer. The rest is tried again until it succeeds."""
+an answer. The other changes are retried until they are written."""
 
 import asyncio
 import logging
 import sqlite3
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, NamedTuple, Protocol, Self, TypeVar
-
-from meshq.adapters.lock import Unusable
 
 log = logging.getLogger(__name__)
 
@@ -22,29 +19,16 @@ RETRY_SECONDS = 1.0
 """Seconds between attempts to write after a failure."""
 
 
-def open_file(path: Path, tables: str) -> sqlite3.Connection:
-    """A connection for one thread at a time. `tables` creates missing tables. Raises Unusable."""
-    with translated(path):
-        db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-        try:
-            db.execute("PRAGMA journal_mode = WAL")
-            db.execute("PRAGMA synchronous = FULL")
-            db.executescript(tables)
-        except BaseException:
-            db.close()
-            raise
-        return db
-
-
-@contextmanager
-def translated(path: Path) -> Iterator[None]:
-    """Turns SQLite's errors into Unusable."""
+def prepared(db: sqlite3.Connection, tables: str, *pragmas: str) -> sqlite3.Connection:
+    """Set `pragmas` and WAL mode, and create missing tables. If that fails, the connection is closed."""
     try:
-        yield
-    except sqlite3.Error as error:
-        raise Unusable(
-            f"{path} cannot be used ({error}): move it away to start empty, or put a good copy in its place"
-        ) from error
+        for pragma in (*pragmas, "journal_mode = WAL", "synchronous = FULL"):
+            db.execute(f"PRAGMA {pragma}")
+        db.executescript(tables)
+    except BaseException:
+        db.close()
+        raise
+    return db
 
 
 class OnCommit(NamedTuple):
@@ -53,7 +37,7 @@ class OnCommit(NamedTuple):
     done: Callable[[bool], None]
     """Gets True if the changes were written."""
     kept: bool
-    """The changes are tried again until they are written, so `done` never gets False."""
+    """True if the changes are retried until they are written, so `done` never gets False."""
 
 
 class Transaction(Protocol):
@@ -75,9 +59,13 @@ class Committer(Generic[C]):
     written nothing. While `failing` is set, `commit` is also called without changes, and must test whether writing
     works again.
 
+    `on_fault` gets an error when writing begins to fail, and "" when it works again.
+
     To change something: `with committer as changes: changes.add(...)`."""
 
-    def __init__(self, path: Path, new: Callable[[], C], commit: Callable[[C], None]) -> None:
+    def __init__(
+        self, path: Path, new: Callable[[], C], commit: Callable[[C], None], on_fault: Callable[[str], None]
+    ) -> None:
         self._path = path
         self._new = new
         self._commit = commit
@@ -87,14 +75,15 @@ class Committer(Generic[C]):
         self.failing = ""
         """Why the last commit failed."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._on_fault: Callable[[str], None] = lambda error: None
+        self._on_fault = on_fault
         self._thread = threading.Thread(target=self._run, name=f"meshq-{path.stem}", daemon=True)
 
-    def start(self, loop: asyncio.AbstractEventLoop, on_fault: Callable[[str], None]) -> None:
-        """Start the thread. All callbacks run on `loop`. `on_fault` gets an error when writing begins to fail, and ""
-        when it works again."""
-        self._loop, self._on_fault = loop, on_fault
-        self._thread.start()
+    def start(self) -> Self:
+        """Start the thread, unless it was started before. All callbacks run on the running loop."""
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+            self._thread.start()
+        return self
 
     @property
     def started(self) -> bool:
@@ -121,8 +110,8 @@ class Committer(Generic[C]):
             self._write(changes)
 
     def _next(self) -> C | None:
-        """Wait for changes; while writing fails, at most RETRY_SECONDS. None: everything is written, and the thread
-        ends."""
+        """Wait for changes; while writing fails, at most RETRY_SECONDS. Returns None once the committer is closing and
+        everything is written."""
         with self._gathering:
             if self.failing and not self._closing and all(w.kept for w in self._changes.waiting):
                 self._gathering.wait(RETRY_SECONDS)

@@ -13,12 +13,13 @@ logger = logging.getLogger(__name__)
 Files = tuple[Path | None, Path | None, Path | None]
 """MESHQ_TLS_CA, MESHQ_TLS_CERT, MESHQ_TLS_KEY."""
 SYSTEM: Files = (None, None, None)
-"""The system's authorities, without a certificate of our own."""
+"""Trust the system's CAs and present no client certificate."""
 
 
 def context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
-    """`ca` checks the server's certificate; by default the system's authorities do. `cert` and `key` are our own.
-    Raises OSError if a file cannot be read, ssl.SSLError if its content is no certificate or another key."""
+    """A client context. `ca` verifies the server's certificate (default: the system's CAs); `cert` and `key` are the
+    client's. Raises OSError if a file cannot be read, ssl.SSLError if a file holds no certificate or the key does not
+    match."""
     made = ssl.create_default_context(cafile=None if ca is None else str(ca))
     made.minimum_version = ssl.TLSVersion.TLSv1_2
     if cert is not None:
@@ -27,8 +28,8 @@ def context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLCont
 
 
 def shown_until(address: tuple[str, int], trusting: ssl.SSLContext, seconds: float) -> datetime:
-    """When the certificate ends that the server there shows. Raises ssl.SSLError if that is not good for this host, or
-    if the server speaks no TLS, and OSError if there is none."""
+    """The expiry time of the certificate that the server at `address` presents. Raises ssl.SSLError if the certificate
+    is not valid for this host or the server does not speak TLS, and OSError if the server cannot be reached."""
     with (
         socket.create_connection(address, seconds) as plain,
         trusting.wrap_socket(plain, server_hostname=address[0]) as secure,
@@ -38,8 +39,8 @@ def shown_until(address: tuple[str, int], trusting: ssl.SSLContext, seconds: flo
 
 
 class Renewed:
-    """Returns a context with the present files. The constructor raises the same errors as `context`. Later, while the
-    files do not fit because they are being renewed, the old context stays."""
+    """A callable that returns a context for the current files. The constructor raises the same errors as `context`. If
+    the files later fail to load, as in the middle of a renewal, the old context stays in use."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -61,7 +62,8 @@ class Renewed:
 
 
 def stamp(file: Path) -> tuple[int, int, int] | None:
-    """Differs once the content of the file has changed, even if only a link has. None: there is no such file."""
+    """A value that changes with the file's content, also when a symlink is repointed. None if the file does not
+    exist."""
     try:
         found = file.stat()
     except OSError:
@@ -73,14 +75,14 @@ class ServerFiles(NamedTuple):
     """PEM files."""
 
     cert: Path
-    """The certificate, followed by those between it and its authority."""
+    """The certificate, followed by its intermediate certificates."""
     key: Path
     client_ca: Path | None = None
-    """Clients need a certificate from this authority. None: clients need none."""
+    """The CA that must have issued the clients' certificates. None: clients need no certificate."""
 
 
 class Served(NamedTuple):
-    """The contents of the files, checked."""
+    """The validated contents of ServerFiles."""
 
     context: ssl.SSLContext
     cert: bytes
@@ -88,13 +90,19 @@ class Served(NamedTuple):
     client_ca: bytes | None
 
 
-def load_server_files(files: ServerFiles) -> Served:
-    """The OSError names the wrong file and the fault."""
-    cert, key = _read(files.cert), _read(files.key)
-    client_ca = None if files.client_ca is None else _read(files.client_ca)
+def server_context() -> ssl.SSLContext:
+    """A context for HTTPS, without a certificate yet."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     made.minimum_version = ssl.TLSVersion.TLSv1_2
     made.set_alpn_protocols(["http/1.1"])
+    return made
+
+
+def load_server_files(files: ServerFiles) -> Served:
+    """Raises OSError, which names the bad file and the fault."""
+    cert, key = _read(files.cert), _read(files.key)
+    client_ca = None if files.client_ca is None else _read(files.client_ca)
+    made = server_context()
     try:
         # With "" an encrypted key is an error. Without it OpenSSL would ask for a password at the terminal.
         made.load_cert_chain(files.cert, files.key, "")

@@ -1,15 +1,15 @@
-"""ports.Spans on the SDK of OpenTelemetry, which sends them to a collector over OTLP.
+"""ports.Spans on the OpenTelemetry SDK, which exports spans to a collector over OTLP.
 
 The spans of one message, all in the trace of its sender:
 
     call or send   the sender's sidecar: until the answer, or until the message is accepted
-    wait           from then until an instance gives it to its app; with the event `fetched` in between
-    handle         an attempt at the app; what the app's own spans are children of
-    retry          how long it is held back before the next attempt
+    wait           from then until an instance hands the message to its app; has the event `fetched`
+    handle         one attempt at the app; the parent of the app's own spans
+    retry          the delay before the next attempt
     dead, replay, result    moments without a duration
 
-Most messages are not sampled. For them this costs a look at `traceparent`, and where there is none a decision of the
-sampler, but no span: one of the SDK takes longer than all else that a sidecar does with the message.
+Most messages are not sampled. They cost only a look at `traceparent`, or a sampling decision if that header is missing.
+They get no span, because one SDK span takes longer than everything else a sidecar does with a message.
 """
 
 import asyncio
@@ -34,17 +34,18 @@ from meshq.core.message import Request
 from meshq.ports import Clock
 
 LAST_SPANS = 2.0
-"""Seconds for sending the last spans at the end, however long the collector takes."""
+"""Most seconds that `close` waits for the last spans to be exported."""
 SLACK = 0.002
-"""Seconds by which a reading of mesh time may be behind though nothing moved, because it has whole milliseconds: the one that
-is ahead of the others is the best."""
+"""Seconds by which a reading of mesh time may lag through rounding to whole milliseconds. Within this slack the largest
+offset is the most accurate."""
 _FIELD = b"traceparent"
 
 Attributes = dict[str, str | int]
 
 
 class _Ids(RandomIdGenerator):
-    """The SDK asks for the id of a trace when it begins one; but by that time it was chosen by that id."""
+    """Gives the SDK a trace id that was chosen beforehand, because the sampling decision was already made on that
+    id."""
 
     trace_id = 0
 
@@ -53,7 +54,7 @@ class _Ids(RandomIdGenerator):
 
 
 class OtelSpans:
-    """`system` is the broker as OpenTelemetry calls it, "" where that is not known."""
+    """`system` is the broker's name for the attribute `messaging.system`, or "" if unknown."""
 
     def __init__(self, resource: Mapping[str, str], clock: Clock, system: str) -> None:
         self._ids = _Ids()
@@ -70,7 +71,7 @@ class OtelSpans:
         self._offset = 0.0
         """Seconds from the monotonic clock to mesh time."""
         self._sent: dict[str, Span] = {}
-        """By message id: those that are not over."""
+        """Message id -> its open span at the sender."""
         self._tried: dict[Hashable, Span] = {}
 
     async def close(self) -> None:
@@ -113,14 +114,15 @@ class OtelSpans:
         return _with(headers, span)
 
     def _is_sampled(self, parent: bytes | None) -> bool:
-        """As far as is known without a span. `parent` None: it begins a trace, whose id is chosen here."""
+        """The sampling decision, as far as it is known without a span. If `parent` is None, this picks the id of a new
+        trace."""
         if parent is not None:
             return not self._heeds_parents or parent[53:55] != b"00"
         self._ids.trace_id = trace_id = self._random.generate_trace_id()
         return bool(self._sampler.should_sample(None, trace_id, "").decision.is_sampled())
 
     def _rooted(self, headers: Headers) -> Headers:
-        """In the trace that was chosen last, which is not sampled."""
+        """Add an unsampled `traceparent` with the trace id that `_is_sampled` picked last."""
         return [*headers, (_FIELD, _traceparent(self._ids.trace_id, self._random.generate_span_id(), 0))]
 
     def sent(self, ident: str, topic: str, code: str) -> None:
@@ -171,7 +173,7 @@ class OtelSpans:
                 held.end(now + then.delay * 10**9)
 
     def _wait(self, parent: bytes | None, request: Request, topic: str, fetched: int, now: int) -> None:
-        """When a message was put back is not known: its wait then begins when it was fetched."""
+        """The time of a requeue is unknown, so the wait of a retried or replayed message starts at its fetch."""
         since = sent_ms(request) if request.attempt == 1 and not request.replays else None
         began = fetched if since is None else min(since * 10**6, fetched)
         span = self._begin(parent, f"wait {topic}", SpanKind.INTERNAL, _of(request, topic), began)
@@ -195,7 +197,7 @@ class OtelSpans:
     def _begin(
         self, parent: bytes | None, name: str, kind: SpanKind, attributes: Attributes, at: int | None = None
     ) -> Span | None:
-        """None: it is not sampled. `parent` None: a new trace, whose id was chosen."""
+        """None if the span is not sampled. Without `parent`, start a trace with the id that `_is_sampled` picked."""
         context = None
         if parent is not None:
             flags = int(parent[53:55], 16)
@@ -210,7 +212,7 @@ class OtelSpans:
         return span if isinstance(span, Span) and span.get_span_context().trace_flags.sampled else None
 
     def _ns(self, at: float) -> int:
-        """Mesh time, so that spans of several machines fit together."""
+        """Convert monotonic seconds to mesh time in nanoseconds, so that spans from several machines line up."""
         offset = self._clock.mesh_ms() / 1000 - self._clock.monotonic()
         if offset > self._offset or offset < self._offset - SLACK:
             self._offset = offset
@@ -237,7 +239,7 @@ def _fail(span: Span, kind: str, detail: str = "") -> None:
 
 
 def _with(headers: Headers, span: Span) -> Headers:
-    """What is sent with these is a child of the span."""
+    """The headers with a `traceparent` that names `span` as the parent."""
     context = span.get_span_context()
     own = (_FIELD, _traceparent(context.trace_id, context.span_id, context.trace_flags))
     return [*(field for field in headers if field[0].lower() != _FIELD), own]

@@ -1,4 +1,4 @@
-"""Finding the mesh that a command asks. An error ends the command with its exit code.
+"""Finds the mesh that a command talks to. An error ends the command with its exit code.
 
 The mesh is the first of these that is given or found: --control or MESHQ_CONTROL_URL; MESHQ_BROKER_URL and
 MESHQ_REGISTRY_URL; the dev mesh that runs in this folder or in one above it; a control API on its usual port on this
@@ -19,14 +19,14 @@ from urllib.parse import quote, urlencode, urlsplit
 import typer
 
 from meshq.cli import reach
-from meshq.cli.exits import BAD_SETTINGS, FAILED, UNREACHABLE, leave
+from meshq.cli.exits import BAD_SETTINGS, FAILED, UNREACHABLE, leave, leaving_on_bad_settings
 from meshq.control import USUAL
 from meshq.core.hosts import is_loopback
 from meshq.core.http import HttpRequest, HttpResponse
 
 
 def choose(control: str | None) -> reach.Reach:
-    """Raises reach.MeshAway if there is no mesh. Exits with 64 if a setting makes no sense."""
+    """Raises reach.MeshAway if there is no mesh. Exits with 64 if a setting is invalid."""
     environment = os.environ
     control = control or environment.get("MESHQ_CONTROL_URL") or None
     if control is not None:
@@ -56,7 +56,8 @@ def _dev_mesh(folder: Path | None) -> reach.Reach:
 
 
 def _check_ours(url: str, file: Path) -> None:
-    """A folder above may be another user's, and its file may name any address. Raises reach.MeshAway."""
+    """Raises reach.MeshAway unless `file` is this user's and `url` is on loopback. A parent folder may be another
+    user's, and its file may name any address."""
     with suppress(OSError, ValueError):
         parts = urlsplit(url)
         if parts.scheme == "http" and is_loopback(parts.netloc) and file.stat().st_uid == os.geteuid():
@@ -82,12 +83,9 @@ def _direct(environment: Mapping[str, str]) -> reach.Reach:
             "the running dev mesh",
         )
     from meshq.cli.direct import Direct
-    from meshq.settings import BadSettings
 
-    try:
+    with leaving_on_bad_settings():
         return Direct(broker, registry, environment)
-    except BadSettings as bad:
-        leave(BAD_SETTINGS, *map(str, bad.faults))
 
 
 @contextmanager
@@ -104,10 +102,11 @@ def reached(control: str | None, choose: Callable[[str | None], reach.Reach] = c
         leave(FAILED, str(failed))
 
 
-def request(method: str, path: str, body: Any = None, **query: str | None) -> HttpRequest:
-    """`body` is sent as JSON. Parts of `query` that are None are left out."""
-    given = {name: value for name, value in query.items() if value is not None}
-    target = f"{path}?{urlencode(given)}" if given else path
+def request(method: str, path: str, body: Any = None, **query: Any) -> HttpRequest:
+    """`body` is sent as JSON. Parts of `query` that are None or False are left out, and a list repeats its name."""
+    said = {name: value for name, value in query.items() if value is not None and value is not False}
+    given = {name: "true" if value is True else value for name, value in said.items()}
+    target = f"{path}?{urlencode(given, doseq=True)}" if given else path
     if body is None:
         return HttpRequest(method.encode(), target.encode(), [], None)
     return HttpRequest(
@@ -129,8 +128,9 @@ def segment(text: str) -> str:
 
 
 SCALE_SECONDS = 20.0
-"""Seconds for a question about scaling. After the first one, the control API counts twice, five seconds apart."""
+"""Timeout of a request about scaling. After the first request, the control API counts twice, five seconds apart."""
 
+ServiceAndMajor = Annotated[str, typer.Argument(metavar="SERVICE[@MAJOR]", help="orders, orders@2")]
 SignalsUrl = Annotated[
     str | None,
     typer.Option(
@@ -157,8 +157,7 @@ def major_of(row: dict[str, Any]) -> str:
 
 @contextmanager
 def signals_reached(signals: str | None, control: str | None) -> Iterator[reach.Reach]:
-    """Asks `meshq signals`, if its URL is given, or else the mesh, as every command does."""
-
+    """Connects to `meshq signals` if its URL is given, otherwise to the mesh."""
     url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))
     with reached(url, _server) if url else reached(control) as way:
         yield way

@@ -1,7 +1,6 @@
-"""`meshq bench`: load through the mesh, its rate and its latency."""
+"""`meshq bench`: send load through the mesh, and measure rate and latency."""
 
 import os
-from functools import partial
 from typing import Annotated, Any
 from urllib.parse import quote
 
@@ -10,13 +9,11 @@ import typer
 from meshq.cli.asking import choose, reached
 from meshq.cli.call import Address, AppPath, Method, request_of
 from meshq.cli.exits import BAD_SETTINGS, FAILED, leave
-from meshq.cli.given import Data, Fields, checked, some_time
+from meshq.cli.given import Data, Fields, duration_option, some_time
 from meshq.cli.reach import ControlApi, MeshAway, Reach
-from meshq.cli.show import AsFormat, ControlUrl, Format, write
-from meshq.cli.tables import Table, table
+from meshq.cli.show import AsFormat, ControlUrl, Format, progress, write
+from meshq.cli.tables import Columns, Table, table
 from meshq.core.units import parse_duration_ms
-
-PARTS = ("p50", "p90", "p99", "max")
 
 
 def bench(
@@ -28,9 +25,7 @@ def bench(
     connections: Annotated[
         int, typer.Option("-c", "--connections", metavar="N", min=1, max=500, help="Calls at the same time.")
     ] = 8,
-    duration: Annotated[
-        str, typer.Option("--for", metavar="D", help="How long: 30s, 5m.", callback=checked(some_time))
-    ] = "10s",
+    duration: Annotated[str, duration_option("--for", help="How long: 30s, 5m.", check=some_time)] = "10s",
     rate: Annotated[
         float | None,
         typer.Option(metavar="N", min=0.01, help="Calls a second. Default: each follows the answer to another one."),
@@ -57,21 +52,20 @@ def bench(
         assert isinstance(way, ControlApi)
         import asyncio
 
-        from meshq.cli import writing
-        from meshq.cli.load import LoadGenerator
+        from meshq.cli.load import NO_ANSWER, LoadGenerator
 
-        with writing.progress(f"calling {address}", seconds) as show:
+        with progress(f"calling {address}", seconds) as show:
             load = LoadGenerator(way, asked._replace(target=target), connections, seconds, rate)
             found = asyncio.run(load.run(show))
-        if not found.answered:
-            raise MeshAway(f"{way.url.geturl()} answers no call: {', '.join(found.codes)}")
-    write(found.as_json(), _as_table, output)
-    if not found.good:
+        if all(code.startswith(NO_ANSWER) for code in found["codes"]):
+            raise MeshAway(f"{way.url.geturl()} answers no call: {', '.join(found['codes'])}")
+    write(found, _as_table, output)
+    if found["failed"] == found["calls"]:
         leave(FAILED, "no call succeeded")
 
 
 def _way(url: str | None) -> Reach:
-    """Exits with 64 if it is none to which many calls can be sent at once."""
+    """Exits with 64 unless the mesh is reached over plain HTTP, the only way that takes concurrent calls."""
     way = choose(url)
     if not isinstance(way, ControlApi) or way.url.scheme != "http":
         way.close()
@@ -79,20 +73,12 @@ def _way(url: str | None) -> Reach:
     return way
 
 
-def _latency(part: str, row: dict[str, Any]) -> float | None:
-    found: float | None = row["latencyMs"][part]
-    return found
-
-
 def _as_table(body: dict[str, Any]) -> Table:
-    return table(
-        [body],
-        "",
-        {
-            ">CALLS": lambda row: f"{row['calls']:,}",
-            ">FAILED": lambda row: f"{row['failed']:,}",
-            ">RATE/S": lambda row: f"{row['rate']:,.1f}",
-            **{f">{name.upper()} MS": partial(_latency, name) for name in PARTS},
-            "ANSWERS": lambda row: ", ".join(f"{code} {many:,}" for code, many in row["codes"].items()),
-        },
-    )
+    columns: Columns = {
+        ">CALLS": lambda row: f"{row['calls']:,}",
+        ">FAILED": lambda row: f"{row['failed']:,}",
+        ">RATE/S": lambda row: f"{row['rate']:,.1f}",
+        **{f">{name.upper()} MS": name for name in body["latencyMs"]},
+        "ANSWERS": lambda row: ", ".join(f"{code} {many:,}" for code, many in row["codes"].items()),
+    }
+    return table([{**body, **body["latencyMs"]}], "", columns)

@@ -1,17 +1,18 @@
-"""`meshq call`: one call, as curl would make it through a sidecar."""
+"""`meshq call` and `meshq publish`: one call, one event or a batch, as an app would send them through its sidecar."""
 
 import json
 import sys
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 
 from meshq.cli import tables
 from meshq.cli.asking import reached
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import Data, Fields, body_of, checked, headers_of, leave_refused, with_content_type
-from meshq.cli.show import ControlUrl, Format, write
-from meshq.core.http import HttpRequest, HttpResponse, are_names, header
+from meshq.cli.given import Data, Fields, body_of, checked, duration_option, headers_of
+from meshq.cli.show import ControlUrl, Format, format_option, write
+from meshq.core.http import Headers, HttpRequest, HttpResponse, are_names, error_code, header
+from meshq.core.names import parse_event
 from meshq.core.selectors import parse_address
 from meshq.core.units import parse_duration_ms
 
@@ -31,11 +32,7 @@ Method = Annotated[
 ]
 Wait = Annotated[
     str | None,
-    typer.Option(
-        metavar="DURATION",
-        help="How long to wait for the answer: 500ms, 2s, 1m. Default: 30s.",
-        callback=checked(parse_duration_ms),
-    ),
+    duration_option(help="How long to wait for the answer: 500ms, 2s, 1m. Default: 30s.", metavar="DURATION"),
 ]
 Durable = Annotated[
     bool,
@@ -44,8 +41,7 @@ Durable = Annotated[
     ),
 ]
 AcceptedFormat = Annotated[
-    Format | None,
-    typer.Option("-o", "--output", help="The format of what --async prints. Default: JSON as the sidecar sent it."),
+    Format | None, format_option("The format of what --async prints. Default: JSON as the sidecar sent it.")
 ]
 Include = Annotated[
     bool, typer.Option("-i", "-v", "--include", help="Also print status and headers, on standard error.")
@@ -79,7 +75,7 @@ def call(
         request.headers.append((b"Meshq-Timeout", timeout.strip().encode()))
     with reached(control) as way:
         response = way.call(request, address, seconds)
-    _show(response, include, output)
+    _show_answer(response, include, output)
 
 
 def request_of(path: str, method: str | None, data: str | None, given: list[str]) -> HttpRequest:
@@ -90,18 +86,18 @@ def request_of(path: str, method: str | None, data: str | None, given: list[str]
     if not are_names([verb]):  # a method is a token too
         raise typer.BadParameter(f"{method!r} is not a method", param_hint="-X")
     body = None if data is None else body_of(data)
-    headers = with_content_type(headers_of(given), body, b"application/x-www-form-urlencoded")
+    headers = _with_content_type(headers_of(given), body, b"application/x-www-form-urlencoded")
     return HttpRequest(verb, target.encode(), headers, body)
 
 
-def _show(response: HttpResponse, include: bool, output: Format | None) -> None:
+def _show_answer(response: HttpResponse, include: bool, output: Format | None) -> None:
     if include:
         typer.echo(f"HTTP {response.status}", err=True)
         for name, value in response.headers:
             typer.echo(f"{name.decode('latin-1')}: {value.decode('latin-1')}", err=True)
         typer.echo(err=True)
-    if header(response.headers, b"meshq-error") is not None:
-        leave_refused(response)
+    if error_code(response):
+        _leave_refused(response)
     if output is not None and response.status == 202:
         write(json.loads(response.body), tables.accepted, output)
         return
@@ -111,3 +107,73 @@ def _show(response: HttpResponse, include: bool, output: Format | None) -> None:
     sys.stdout.flush()
     if response.status >= 400:
         leave(FAILED, f"the app answered {response.status}")
+
+
+def publish(
+    event: Annotated[
+        str, typer.Argument(metavar="EVENT", help="payments.settled, payments.settled@2", callback=checked(parse_event))
+    ],
+    data: Data = None,
+    headers: Fields = None,
+    output: Annotated[
+        Format | None, format_option("The format of the answer. Default: JSON as the sidecar sent it.")
+    ] = None,
+    control: ControlUrl = None,
+) -> None:
+    """Publish an event and print its id and topic.
+
+    Exits with 0 once the event is stored durably, with or without subscribers. For a batch (-H 'Content-Type:
+    application/cloudevents-batch+json') the outcome of each event is printed, and the exit code is 1 if some were
+    refused.
+    """
+    body = None if data is None else body_of(data)
+    fields = _with_content_type(headers_of(headers or []), body, b"text/plain")
+    with reached(control) as way:
+        response = way.publish(HttpRequest(b"POST", f"/v1/publish/{parse_event(event)}".encode(), fields, body))
+    _show_published(response, output)
+
+
+def _show_published(response: HttpResponse, output: Format | None) -> None:
+    try:
+        body = json.loads(response.body)
+    except ValueError:
+        body = None
+    if not isinstance(body, dict) or (response.status >= 400 and "events" not in body):
+        _leave_refused(response)
+    fates = body.get("events")
+    if output is None:
+        sys.stdout.buffer.write(response.body)
+        sys.stdout.flush()
+    else:
+        event_topic = body.get("topic")
+        shown = body if fates is None else [{"topic": event_topic, **fate} for fate in fates]
+        write(shown, tables.published, output)
+    refused = sum(fate["status"] == "refused" for fate in fates or ())
+    if refused:
+        leave(FAILED, f"{refused} of {len(fates or ())} events were refused")
+    if header(response.headers, b"meshq-subscribers") == b"0":
+        typer.echo("meshq: nobody subscribes to it", err=True)
+
+
+def _with_content_type(headers: Headers, body: bytes | None, otherwise: bytes) -> Headers:
+    """Add a Content-Type if there is none: JSON if the body is JSON, else `otherwise`."""
+    if body is None or header(headers, b"content-type") is not None:
+        return headers
+    return [*headers, (b"Content-Type", b"application/json" if _is_json(body) else otherwise)]
+
+
+def _is_json(body: bytes) -> bool:
+    try:
+        json.loads(body)
+    except ValueError:
+        return False
+    return True
+
+
+def _leave_refused(response: HttpResponse) -> NoReturn:
+    """Exits with 1, printing the detail of meshq's error response."""
+    try:
+        said = str(json.loads(response.body)["detail"])
+    except (ValueError, KeyError, TypeError):
+        said = f"the mesh answered {response.status}"
+    leave(FAILED, f"{said} ({error_code(response) or response.status})")

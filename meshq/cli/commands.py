@@ -1,6 +1,5 @@
 """`meshq pause`, `meshq resume` and `meshq drain`: an operator's commands to an instance."""
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -9,15 +8,16 @@ from meshq.adapters.clock import SystemClock
 from meshq.cli import reach, tables
 from meshq.cli.asking import ask, reached, request, segment
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import checked, some_time
-from meshq.cli.show import AGAIN_AFTER, AsFormat, ControlUrl, Format, write
+from meshq.cli.given import checked, duration_option, some_time
+from meshq.cli.show import AGAIN_AFTER, AsFormat, ControlUrl, Format, tell
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from meshq.ports import Clock
 
 LEAST_ASKING = 1.0
-"""The least seconds for the last question of --wait. Without its answer the state of the instance would be unknown."""
+"""The shortest timeout, in seconds, for the last request of --wait. Without its answer the instance's state is
+unknown."""
 
 
 def _check_id(text: str) -> None:
@@ -39,10 +39,7 @@ OfService = Annotated[
 def pause(
     instance: InstanceId,
     duration: Annotated[
-        str | None,
-        typer.Option(
-            "--for", metavar="D", help="How long: 5m, 1h. Default: until `meshq resume`.", callback=checked(some_time)
-        ),
+        str | None, duration_option("--for", help="How long: 5m, 1h. Default: until `meshq resume`.", check=some_time)
     ] = None,
     reason: Annotated[str | None, typer.Option(metavar="R", help="The reason, which other operators see.")] = None,
     service: OfService = None,
@@ -55,14 +52,18 @@ def pause(
     resume` does.
     """
     said = {name: value for name, value in (("reason", reason), ("for", duration)) if value is not None}
-    _order(control, instance, "pause", service, said, output, _paused)
+    with reached(control) as way:
+        found = _order(way, instance, "pause", service, said)
+    tell(found, _paused(found), output)
 
 
 def resume(
     instance: InstanceId, service: OfService = None, output: AsFormat = Format.TABLE, control: ControlUrl = None
 ) -> None:
     """End an operator's pause. The instance's own pause stays."""
-    _order(control, instance, "resume", service, {}, output, _resumed)
+    with reached(control) as way:
+        found = _order(way, instance, "resume", service, {})
+    tell(found, _resumed(found), output)
 
 
 def drain(
@@ -75,9 +76,7 @@ def drain(
             help="Wait until the instance has nothing in flight or is gone. Exits with 1 if that takes longer than --timeout.",
         ),
     ] = False,
-    timeout: Annotated[
-        str, typer.Option(metavar="D", help="The longest that --wait waits.", callback=checked(some_time))
-    ] = "60s",
+    timeout: Annotated[str, duration_option(help="The longest that --wait waits.", check=some_time)] = "60s",
     output: AsFormat = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
@@ -86,36 +85,15 @@ def drain(
     The instance takes nothing more until its process is restarted.
     """
     with reached(control) as way:
-        found = ask(way, request("POST", f"/v1/instances/{segment(instance)}/drain", {}, service=service))
+        found = _order(way, instance, "drain", service, {})
         if wait:
             _wait(way, found, parse_duration_ms(timeout) / 1000, SystemClock())
-        elif output is Format.TABLE:
-            typer.echo(f"{_name(found)} is told to drain")
-        if output is not Format.TABLE:
-            _show(found, output)
-        elif wait:
-            typer.echo(f"{_name(found)} is drained")
+    tell(found, f"{_name(found)} is {'drained' if wait else 'told to drain'}", output)
 
 
-def _order(
-    control: str | None,
-    instance: str,
-    what: str,
-    service: str | None,
-    said: dict[str, str],
-    output: Format,
-    sentence: Callable[[dict[str, Any]], str],
-) -> None:
-    with reached(control) as way:
-        found = ask(way, request("POST", f"/v1/instances/{segment(instance)}/{what}", said, service=service))
-    if output is Format.TABLE:
-        typer.echo(sentence(found))
-    else:
-        _show(found, output)
-
-
-def _show(found: dict[str, Any], output: Format) -> None:
-    write(found, lambda body: tables.instances([body]), output)
+def _order(way: reach.Reach, instance: str, order: str, service: str | None, body: dict[str, str]) -> Any:
+    """Returns the instance's state after the command."""
+    return ask(way, request("POST", f"/v1/instances/{segment(instance)}/{order}", body, service=service))
 
 
 def _name(found: dict[str, Any]) -> str:

@@ -1,22 +1,16 @@
 """`meshq contracts`: the contract of a service on the SDK, and whether a new version breaks callers of the old one."""
 
+from dataclasses import asdict
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from meshq.cli.exits import FAILED, leave
 from meshq.cli.show import AsFormat, Format, write
-from meshq.cli.tables import Cell, Table, clean, table
+from meshq.cli.tables import Cell, Columns, Table, clean, table
 
-if TYPE_CHECKING:
-    from meshq.contracts.compare import ContractChange
-
-app = typer.Typer(
-    help="Contracts of services on the SDK: show and compare them.",
-    no_args_is_help=True,
-    add_completion=False,
-)
+app = typer.Typer(help="Contracts of services on the SDK: show and compare them.", no_args_is_help=True)
 
 
 class DocumentKind(StrEnum):
@@ -38,8 +32,8 @@ def show(
     """Print the contract of a service as a document, or its operations as a table."""
     from meshq.cli import contracts_given
 
-    found = contracts_given.of_service(service, (kind.value,))
-    write(found[kind.value], _outline, output)
+    found = contracts_given.of_service(service, (kind,))
+    write(found[kind], _outline, output)
 
 
 @app.command()
@@ -61,41 +55,30 @@ def check(
     from meshq.cli import contracts_given
     from meshq.contracts.compare import BadDocument, compare, is_new_major, version_of
 
-    kinds = tuple(DocumentKind) if kind is None else (kind,)
-    before, after = contracts_given.pair(old, new, tuple(each.value for each in kinds))
-    findings: list[ContractChange] = []
+    before, after = contracts_given.pair(old, new, tuple(DocumentKind) if kind is None else (kind,))
     try:
-        for each in before:
-            findings += compare(before[each], after[each])
+        findings = dict.fromkeys(change for each in before for change in compare(before[each], after[each]))
     except BadDocument as error:
         raise typer.BadParameter(str(error), param_hint="OLD NEW") from error
     was, now = (version_of(next(iter(side.values()))) for side in (before, after))
-    may_break = is_new_major(was, now)
-    body = _body(list(dict.fromkeys(findings)), was, now, may_break)
-    write(body, _table, output)
-    _conclude(body, may_break)
-
-
-def _body(findings: "list[ContractChange]", was: str, now: str, may_break: bool) -> dict[str, Any]:
-    return {
+    body = {
         "old": was,
         "new": now,
-        "newMajor": may_break,
+        "newMajor": is_new_major(was, now),
         "breaking": sum(each.breaking for each in findings),
-        "findings": [{"place": each.place, "sentence": each.sentence, "breaking": each.breaking} for each in findings],
+        "findings": [asdict(each) for each in findings],
     }
+    write(body, _table, output)
+    _conclude(body)
 
 
 def _table(body: dict[str, Any]) -> Table:
-    return table(
-        body["findings"],
-        "nothing changed",
-        {
-            "": lambda row: Cell("breaks", "red") if row["breaking"] else "fits",
-            "WHERE": lambda row: clean(row["place"]),
-            "WHAT": lambda row: clean(row["sentence"]),
-        },
-    )
+    columns: Columns = {
+        "": lambda row: Cell("breaks", "red") if row["breaking"] else "fits",
+        "WHERE": lambda row: clean(row["place"]),
+        "WHAT": lambda row: clean(row["sentence"]),
+    }
+    return table(body["findings"], "nothing changed", columns)
 
 
 def _outline(document: dict[str, Any]) -> Table:
@@ -108,13 +91,13 @@ def _outline(document: dict[str, Any]) -> Table:
     return table(found, "no handlers", columns)
 
 
-def _conclude(body: dict[str, Any], may_break: bool) -> None:
-    """Writes to standard error, so that a pipe gets the findings alone."""
+def _conclude(body: dict[str, Any]) -> None:
+    """Writes to standard error, so that a pipe gets only the findings."""
     count, old, new = body["breaking"], body["old"] or "the old version", body["new"] or "the new one"
     if not count:
         return
     changes = "1 change breaks" if count == 1 else f"{count} changes break"
-    if may_break:
+    if body["newMajor"]:
         typer.echo(f"meshq: {changes} callers of {old}; {new} is a new major version, so that is allowed", err=True)
         return
     leave(FAILED, f"{changes} callers of {old}: make {new} a new major version")

@@ -1,4 +1,4 @@
-"""Reading a contract that the command line names: a file, standard input, or the Python object of a service."""
+"""Reads a contract that the command line names: a file, standard input, or the Python object of a service."""
 
 import importlib
 import json
@@ -20,7 +20,7 @@ _OBJECT = re.compile(r"[\w.]+:[\w.]+")
 
 
 def pair(old: str, new: str, kinds: Sequence[str]) -> tuple[Documents, Documents]:
-    """The kinds of documents that both sides have. A service has every kind."""
+    """The old and the new documents, of the kinds that both sides have. A service has every kind."""
     if old == new == "-":
         raise typer.BadParameter("only one of the two can be read from standard input", param_hint="OLD NEW")
     before, after = _documents(old, kinds, "OLD"), _documents(new, kinds, "NEW")
@@ -56,7 +56,7 @@ def _documents(text: str, kinds: Sequence[str], hint: str) -> Documents:
 
 
 def _not_now(self: Service) -> None:
-    """Replaces Service.run, so that a module that serves at its end is only read."""
+    """Replaces Service.run, so that importing a module does not start its service."""
 
 
 def _service(text: str, hint: str) -> Service:

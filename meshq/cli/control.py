@@ -2,19 +2,17 @@
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from meshq.cli.exits import BAD_SETTINGS, UNREACHABLE, leave
-from meshq.cli.given import checked, listen_address
+from meshq.cli.exits import BAD_SETTINGS, UNREACHABLE, leave, leaving_on_bad_settings
+from meshq.cli.given import checked, listen_option, port_option
 from meshq.control import PORT
+from meshq.control.tokens import Tokens, parse_secrets
 from meshq.core.names import bare_host, check_service
 
-if TYPE_CHECKING:
-    from meshq.control.tokens import Tokens
-
-app = typer.Typer(invoke_without_command=True, add_completion=False)
+app = typer.Typer(invoke_without_command=True)
 
 
 def _hosts(names: list[str] | None) -> list[str]:
@@ -27,14 +25,9 @@ def _hosts(names: list[str] | None) -> list[str]:
 @app.callback()
 def control(
     context: typer.Context,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="The port to listen on; 0 for a free one.")] = PORT,
+    port: Annotated[int, port_option()] = PORT,
     listen: Annotated[
-        str,
-        typer.Option(
-            metavar="ADDRESS",
-            help="The address to listen on. Choose 0.0.0.0 for containers on other machines.",
-            callback=checked(listen_address),
-        ),
+        str, listen_option("The address to listen on. Choose 0.0.0.0 for containers on other machines.")
     ] = "127.0.0.1",
     allow_host: Annotated[
         list[str] | None,
@@ -54,13 +47,12 @@ def control(
     """
     if context.invoked_subcommand is not None:
         return
-    from meshq.control import program
-    from meshq.settings import BadSettings
+    import uvloop
 
-    try:
-        program.run(program.read_settings(os.environ), listen, port, allow_host or [])
-    except BadSettings as bad:
-        leave(BAD_SETTINGS, *map(str, bad.faults))
+    from meshq.control.app import read_settings, run
+
+    with leaving_on_bad_settings():
+        uvloop.run(run(read_settings(os.environ), listen, port, allow_host or []))
 
 
 @app.command()
@@ -79,8 +71,6 @@ def token(
 
     It is computed from MESHQ_CONTROL_SECRET and MESHQ_MESH, or from the secret of the running dev mesh.
     """
-    from meshq.control.tokens import Tokens, parse_secrets
-
     given = os.environ.get("MESHQ_CONTROL_SECRET")
     if given and folder is None:
         try:
@@ -92,17 +82,17 @@ def token(
     typer.echo(tokens.make(service))
 
 
-def _of_dev_mesh(folder: Path) -> "Tokens":
-    from meshq.control.tokens import Tokens
+def _of_dev_mesh(folder: Path) -> Tokens:
     from meshq.dev import state
 
     found = state.find(folder.resolve())
     if found.running is None or found.folder is None:
         leave(
             UNREACHABLE,
-            f"no dev mesh runs in {folder} or above, and MESHQ_CONTROL_SECRET is not set: set it as the control API has it",
+            f"no dev mesh runs in {folder} or above, and MESHQ_CONTROL_SECRET is not set: "
+            "set it to the control API's secret",
         )
     secret = state.read_secret(found.folder)
     if not secret:
-        leave(UNREACHABLE, f"{found.folder / state.SECRET} cannot be read, where that dev mesh keeps its secret")
+        leave(UNREACHABLE, f"the dev mesh's secret cannot be read from {found.folder / state.SECRET}")
     return Tokens(found.running.mesh, [secret])

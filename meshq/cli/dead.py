@@ -9,8 +9,7 @@ import re
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Annotated, Any, NamedTuple
-from urllib.parse import urlencode
+from typing import Annotated, Any
 
 import typer
 
@@ -18,25 +17,21 @@ from meshq.cli import asking
 from meshq.cli.exits import FAILED, leave
 from meshq.cli.given import checked
 from meshq.cli.reach import ControlApi, MeshAway, Reach, RequestFailed
-from meshq.cli.show import AsFormat, ControlUrl, DryRun, Format, write
-from meshq.cli.tables import UNKNOWN, Cell, Table, ago, clean, clean_text, table
+from meshq.cli.show import AsFormat, ControlUrl, DryRun, Format, progress, write, write_document
+from meshq.cli.tables import UNKNOWN, Cell, Columns, Table, ago, clean, clean_text, table
 from meshq.core.http import HttpRequest, HttpResponse, header
 from meshq.core.names import BadName, parse_topic
 from meshq.core.selectors import parse_address
 from meshq.core.units import counted
 
 LOOK_SECONDS, CHANGE_SECONDS, COUNT_EVERY = 45.0, 180.0, 1.0
-"""Seconds. The control API gives up earlier."""
+"""Seconds. The control API's own timeouts are shorter."""
 
-app = typer.Typer(
-    help="Messages that could not be handled, with the reason.",
-    no_args_is_help=True,
-    add_completion=False,
-)
+app = typer.Typer(help="Messages that could not be handled, with the reason.", no_args_is_help=True)
 
 
 def _read_topic(text: str | None) -> str | None:
-    """Also `orders@2`, as other commands call it."""
+    """Also accepts `orders@2`, the form that other commands use."""
     from meshq.core.dead import LOST_TOPIC
 
     if text is None or text == LOST_TOPIC:
@@ -87,15 +82,6 @@ All = Annotated[
 ]
 
 
-class _Which(NamedTuple):
-    """The dead letters that a command is about."""
-
-    ids: list[str] | None
-    reason: str | None
-    since: str | None
-    limit: int | None
-
-
 @app.command("list")
 def list_letters(
     topic: Annotated[
@@ -112,7 +98,7 @@ def list_letters(
     Reasons: rejected, attempts, deadline, no-such-version, key-reused, denied, unsendable, undecodable, delivery-limit,
     queue-gone.
     """
-    rows, more = _look(control, topic, _Which(None, reason, since, limit), {})
+    rows, more = _look(control, topic=topic, reason=reason, since=since, limit=limit)
     write(rows, letters_table, output)
     _say_more(more)
 
@@ -132,17 +118,14 @@ def show(
 
     For one ID the JSON is one object, otherwise a list.
     """
-    query = {"full": "true", **({"all": "true"} if everything else {})}
-    rows, more = _look(control, topic, _Which(ids, reason, since, limit), query)
+    rows, more = _look(control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=everything)
     if ids and not rows:
-        from meshq.control.dead.views import too_short
-
-        leave(FAILED, f"{topic} has no dead letter {' or '.join(ids)}{too_short(ids)}{_not_seen(more)}")
+        leave(FAILED, _missing(topic, ids, more))
     if output is Format.TABLE:
         for number, letter in enumerate(rows):
             typer.echo("\n" * bool(number) + letter_text(letter))
     else:
-        write(rows[0] if ids and len(ids) == 1 and len(rows) == 1 else rows, letters_table, output)
+        write_document(rows[0] if ids and len(ids) == 1 and len(rows) == 1 else rows, output)
     if not ids:
         _say_more(more)
 
@@ -179,8 +162,8 @@ def replay(
     The messages keep their ids and begin again with attempt 1; a deadline that has passed is removed. Exits with 1 if a
     letter could not be replayed.
     """
-    said = {"to": to, "force": force or None}
-    _change("replay", topic, _Which(ids, reason, since, limit), said, dry_run, everything, output, control)
+    said = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
+    _change("replay", topic, said, dry_run, everything, output, control)
 
 
 @app.command()
@@ -196,22 +179,14 @@ def drop(
     control: ControlUrl = None,
 ) -> None:
     """Delete dead letters for good."""
-    _change("drop", topic, _Which(ids, reason, since, limit), {}, dry_run, everything, output, control)
+    said = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
+    _change("drop", topic, said, dry_run, everything, output, control)
 
 
-def _look(
-    control: str | None, topic: str | None, which: _Which, more: dict[str, str]
-) -> tuple[list[dict[str, Any]], int]:
-    said = {"topic": topic, "reason": which.reason, "since": which.since, "limit": which.limit, **more}
-    query = [(name, value) for name, value in said.items() if value is not None]
-    query += [("id", ident) for ident in which.ids or []]
-    return _ask(control, asking.request("GET", f"/v1/dead?{urlencode(query)}"), LOOK_SECONDS)
-
-
-def _ask(control: str | None, request: HttpRequest, seconds: float) -> tuple[Any, int]:
-    """The JSON, and the number of further dead letters."""
+def _look(control: str | None, **query: Any) -> tuple[list[dict[str, Any]], int]:
+    """The dead letters, and how many more there are."""
     with asking.reached(control) as way:
-        response = way.ask(request, seconds)
+        response = way.ask(asking.request("GET", "/v1/dead", **query), LOOK_SECONDS)
     return json.loads(response.body), int(header(response.headers, b"meshq-more") or 0)
 
 
@@ -220,48 +195,36 @@ def _say_more(more: int) -> None:
         typer.echo(f"and {more:,} more: --limit shows more of them, --reason and --since narrow down", err=True)
 
 
-def _not_seen(more: int) -> str:
-    return f"; {more:,} more were not read, because one command reads at most 10,000" if more else ""
+def _missing(topic: str, ids: list[str], more: int) -> str:
+    from meshq.control.dead.views import too_short
+
+    unread = f"; {more:,} more were not read, because one command reads at most 10,000" if more else ""
+    return f"{topic} has no dead letter {' or '.join(ids)}{too_short(ids)}{unread}"
 
 
 def _change(
-    what: str,
-    topic: str,
-    which: _Which,
-    more: dict[str, Any],
-    dry_run: bool,
-    everything: bool,
-    output: Format,
-    control: str | None,
+    what: str, topic: str, said: dict[str, Any], dry_run: bool, everything: bool, output: Format, control: str | None
 ) -> None:
-    ids, reason, since, limit = which
-    narrowed = bool(ids or reason or since)
-    said = {
-        "ids": ids or None,
-        "reason": reason,
-        "since": since,
-        "limit": limit,
-        "all": not narrowed,
-        "dryRun": dry_run,
-        **more,
-    }
-    body = {name: value for name, value in said.items() if value is not None}
+    """`said` is the request's body, with None for an option that was not given."""
+    narrowed = bool(said["ids"] or said["reason"] or said["since"])
+    body = {name: value for name, value in said.items() if value is not None} | {"all": not narrowed, "dryRun": dry_run}
     request = asking.request("POST", f"/v1/dead/{asking.segment(topic)}/{what}", body)
     with asking.reached(control) as way:
         if not (narrowed or everything or dry_run) and sys.stdin.isatty():
-            letters = f"{counted(_count(way, topic), 'dead letter')} of {topic}"
-            typer.confirm(f"{what} {f'the {limit} oldest of ' if limit else ''}{letters}?", abort=True, err=True)
+            oldest = f"the {said['limit']} oldest of " if said["limit"] else ""
+            letters = counted(_count(way, topic), "dead letter")
+            typer.confirm(f"{what} {oldest}{letters} of {topic}?", abort=True, err=True)
         changed = json.loads(_followed(way, request, topic, what).body)
     if output is Format.TABLE:
         _tell(changed, what)
     else:
-        write(changed, letters_table, output)
+        write_document(changed, output)
     if wrong := _what_went_wrong(changed, topic):
         leave(FAILED, *wrong)
 
 
 def _count(way: Reach, topic: str) -> int | None:
-    """None: the broker does not tell."""
+    """The number of dead letters; None if the broker does not report it."""
     rows = asking.ask(way, asking.request("GET", "/v1/queues"))
     figures = [row for row in rows if (row["kind"] == "dead" and row["topic"] == topic) or row["kind"] == topic]
     known = [row["ready"] + (row["inFlight"] or 0) for row in figures if row["ready"] is not None]
@@ -269,15 +232,13 @@ def _count(way: Reach, topic: str) -> int | None:
 
 
 def _followed(way: Reach, request: HttpRequest, topic: str, what: str) -> HttpResponse:
-    """The answer to a change. On a terminal a bar follows the number of dead letters meanwhile."""
+    """Sends a replay or a drop. On a terminal, a progress bar follows the number of dead letters left."""
     if not (sys.stderr.isatty() and isinstance(way, ControlApi)):
         return way.ask(request, CHANGE_SECONDS)
     from concurrent.futures import ThreadPoolExecutor, wait
 
-    from meshq.cli import writing
-
     total = _count(way, topic) or 0
-    with ThreadPoolExecutor(1) as pool, writing.progress(f"{what} {topic}", total) as show:
+    with ThreadPoolExecutor(1) as pool, progress(f"{what} {topic}", total) as show:
         answer = pool.submit(way.ask, request, CHANGE_SECONDS)
         while not wait([answer], COUNT_EVERY).done:
             with suppress(MeshAway, RequestFailed):  # the change itself goes on
@@ -301,11 +262,7 @@ def _tell(changed: dict[str, Any], what: str) -> None:
 def _what_went_wrong(changed: dict[str, Any], topic: str) -> list[str]:
     sentences = []
     if changed["missing"]:
-        from meshq.control.dead.views import too_short
-
-        missing = changed["missing"]
-        more = too_short(missing) + _not_seen(changed["more"])
-        sentences.append(f"{topic} has no dead letter {' or '.join(missing)}{more}")
+        sentences.append(_missing(topic, changed["missing"], changed["more"]))
     if changed["kept"] and not changed["dryRun"]:
         sentences.append(f"{changed['kept']:,} kept: `detail` says why")
     if changed["fault"]:
@@ -320,36 +277,30 @@ def letters_table(body: list[dict[str, Any]], now: datetime | None = None) -> Ta
     from meshq.control.dead.views import short_id
 
     at = now or datetime.now(UTC)
-    return table(
-        body,
-        "no dead letters",
-        {
-            "ID": lambda row: short_id(row["id"]),
-            "TOPIC": lambda row: row["topic"],
-            "REASON": lambda row: clean(row["reason"]),
-            ">STATUS": lambda row: row["status"],
-            ">TRIES": lambda row: row["attempts"],
-            ">AGE": lambda row: ago(row["at"], at).removesuffix(" ago"),
-            ">SIZE": lambda row: _bytes(row["size"]),
-            "PATH": lambda row: _path(row["path"]),
-        },
-    )
+    columns: Columns = {
+        "ID": lambda row: short_id(row["id"]),
+        "TOPIC": "topic",
+        "REASON": lambda row: clean(row["reason"]),
+        ">STATUS": "status",
+        ">TRIES": "attempts",
+        ">AGE": lambda row: ago(row["at"], at).removesuffix(" ago"),
+        ">SIZE": lambda row: _bytes(row["size"]),
+        "PATH": lambda row: _path(row["path"]),
+    }
+    return table(body, "no dead letters", columns)
 
 
 def outcomes_table(body: list[dict[str, Any]]) -> Table:
     from meshq.control.dead.views import short_id
 
-    return table(
-        body,
-        "no dead letters",
-        {
-            "ID": lambda row: short_id(row["id"]),
-            "REASON": lambda row: clean(row["reason"]),
-            "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "kept" else ""),
-            "QUEUE": lambda row: row["queue"],
-            "DETAIL": lambda row: clean(row["detail"]),
-        },
-    )
+    columns: Columns = {
+        "ID": lambda row: short_id(row["id"]),
+        "REASON": lambda row: clean(row["reason"]),
+        "OUTCOME": lambda row: Cell(row["outcome"], "red" if row["outcome"] == "kept" else ""),
+        "QUEUE": "queue",
+        "DETAIL": lambda row: clean(row["detail"]),
+    }
+    return table(body, "no dead letters", columns)
 
 
 def letter_text(body: dict[str, Any], now: datetime | None = None) -> str:

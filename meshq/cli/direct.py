@@ -17,19 +17,18 @@ from meshq.control.mesh import ControlledMesh
 from meshq.core.call import address_of
 from meshq.core.errors import Refused
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.names import EventAddress
 
 T = TypeVar("T")
 
 
 class Direct:
-    """cli.reach.Reach. Raises BadSettings."""
+    """Implements cli.reach.Reach. Raises BadSettings."""
 
     def __init__(self, broker: str, registry: str, environment: Mapping[str, str]) -> None:
         logging.disable()  # the answer says what went wrong
         self._runner = asyncio.Runner()
         self._one = threading.Lock()
-        """`meshq top` asks from several threads, and one of them still does when it ends."""
+        """`meshq top` sends requests from several threads, and one of them may still be running at `close`."""
         self._closed = False
         try:
             self._mesh = self._runner.run(self._open(broker, registry, environment))
@@ -59,8 +58,8 @@ class Direct:
         except Refused as refused:
             return refused.problem.as_response()
 
-    def publish(self, request: HttpRequest, event: EventAddress) -> HttpResponse:
-        return self._run(self._mesh.publish(request._replace(target=f"/v1/publish/{event}".encode())))
+    def publish(self, request: HttpRequest) -> HttpResponse:
+        return self._run(self._mesh.publish(request))
 
     def wait(self, seconds: float) -> None:
         with self._one:

@@ -1,4 +1,4 @@
-"""What `--help` shows at its end: how each command is typed."""
+"""The examples at the end of each command's `--help`."""
 
 from typing import Any
 
@@ -27,8 +27,8 @@ EXAMPLES = {
     "scale status": ("scale status --watch",),
     "scale explain": ("scale explain orders@2",),
     "scale manifest": ("scale manifest orders@2 --for hpa --max 20 | kubectl apply -f -",),
-    "scale record": ("scale record orders@2 --for 1h --out monday.json",),
-    "scale simulate": ("scale simulate monday.json",),
+    "scale record": ("scale record orders@2 --for 1h --out monday.csv",),
+    "scale simulate": ("scale simulate monday.csv",),
     "subscriptions": ("subscriptions orders", "subscriptions remove orders receipts --dry-run"),
     "retire": ("retire orders@1 --dry-run", "retire orders@1"),
     "pause": ("pause orders-7d9f-k3m2qa --for 10m --reason 'new disk'",),
@@ -54,19 +54,19 @@ EXAMPLES = {
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
     "sidecar": ("sidecar",),
 }
-"""Command -> what may follow `meshq`, in the order of the list of commands. A group without a line of its own shows the
-first example of each command in it."""
+"""Command -> example arguments of `meshq`. The help lists the commands in this order. A group without an entry shows
+the first example of each of its commands."""
 
 
 class InOrder(TyperGroup):
-    """Typer itself puts groups behind all other commands, and so `dead` far down."""
+    """Lists commands in the order of EXAMPLES. Typer would put groups such as `dead` after all other commands."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return sorted(self.commands, key=[name.partition(" ")[0] for name in EXAMPLES].index)
 
 
 def show_in(app: typer.Typer, group: str = "") -> None:
-    """At the end of the help of each command, and of those in its groups."""
+    """Appends the examples to the help of every command, including those in groups."""
     for command in app.registered_commands:
         assert command.callback is not None
         name = command.name or command.callback.__name__.replace("_", "-")

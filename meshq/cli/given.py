@@ -1,5 +1,4 @@
-"""Values from the command line: checked texts, the headers of -H, the body of -d, and files. Also the message in an
-error's body."""
+"""Values from the command line: checked texts, the headers of -H, the body of -d, and files."""
 
 import ipaddress
 import json
@@ -7,12 +6,11 @@ import sys
 from collections.abc import Callable
 from datetime import date
 from pathlib import Path
-from typing import Annotated, Any, NoReturn
+from typing import Annotated, Any
 
 import typer
 
-from meshq.cli.exits import FAILED, leave
-from meshq.core.http import Headers, HttpResponse, are_names, controls, header
+from meshq.core.http import Headers, are_names, controls
 from meshq.core.units import parse_duration_ms
 
 Data = Annotated[
@@ -48,12 +46,26 @@ def checked(parse: Callable[[str], object]) -> Callable[[str | None], str | None
 
 
 def some_time(text: str) -> None:
-    """Raises ValueError, also for 0."""
+    """Raises ValueError unless `text` is a duration above 0."""
     if not parse_duration_ms(text):
         raise ValueError("give a time above 0")
 
 
-def listen_address(text: str) -> None:
+def duration_option(
+    *names: str, help: str, metavar: str = "D", check: Callable[[str], object] = parse_duration_ms
+) -> Any:
+    return typer.Option(*names, metavar=metavar, help=help, callback=checked(check))
+
+
+def port_option(help: str = "The port to listen on; 0 for a free one.") -> Any:
+    return typer.Option(min=0, max=65535, help=help)
+
+
+def listen_option(help: str) -> Any:
+    return typer.Option(metavar="ADDRESS", help=help, callback=checked(_check_address))
+
+
+def _check_address(text: str) -> None:
     try:
         if text != "localhost":
             ipaddress.ip_address(text)
@@ -75,24 +87,23 @@ def _header(text: str) -> tuple[bytes, bytes]:
 
 def body_of(data: str) -> bytes:
     """`data` is text, @FILE, or @- for standard input."""
-    if not data.startswith("@"):
-        return data.encode()
-    if data == "@-":
-        return sys.stdin.buffer.read()
+    return read_file(data[1:], "-d") if data.startswith("@") else data.encode()
+
+
+def read_file(file: str, hint: str) -> bytes:
+    """`-` is standard input. `hint` names the option or argument."""
     try:
-        return Path(data[1:]).read_bytes()
+        return sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     except OSError as error:
-        raise typer.BadParameter(f"{data[1:]} cannot be read: {error.strerror}", param_hint="-d") from error
+        raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint=hint) from error
 
 
 def map_of(file: str, hint: str, such_as: str) -> dict[str, Any]:
-    """The JSON or YAML of a file, or of standard input for `-`. `hint` names the option or argument."""
+    """Reads a JSON or YAML map with `read_file`. `such_as` is an example for the error message."""
     from ruamel.yaml.error import YAMLError
 
     try:
-        found = _parsed(sys.stdin.read() if file == "-" else Path(file).read_text("utf-8"))
-    except OSError as error:
-        raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint=hint) from error
+        found = _parsed(read_file(file, hint).decode())
     except (YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}" if mark is not None else ""
@@ -117,28 +128,3 @@ def _parsed(text: str) -> Any:
 
 def _date(value: Any) -> str:
     return value.isoformat() if isinstance(value, date) else str(value)
-
-
-def with_content_type(headers: Headers, body: bytes | None, otherwise: bytes) -> Headers:
-    """Add a Content-Type if there is none: JSON if the body is JSON, else `otherwise`."""
-    if body is None or header(headers, b"content-type") is not None:
-        return headers
-    return [*headers, (b"Content-Type", b"application/json" if _is_json(body) else otherwise)]
-
-
-def _is_json(body: bytes) -> bool:
-    try:
-        json.loads(body)
-    except ValueError:
-        return False
-    return True
-
-
-def leave_refused(response: HttpResponse) -> NoReturn:
-    """Exits with 1 and the message in an error of meshq."""
-    code = header(response.headers, b"meshq-error")
-    try:
-        said = str(json.loads(response.body)["detail"])
-    except (ValueError, KeyError, TypeError):
-        said = f"the mesh answered {response.status}"
-    leave(FAILED, f"{said} ({code.decode('latin-1') if code else response.status})")

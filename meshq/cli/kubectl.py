@@ -1,4 +1,4 @@
-"""What `meshq check` asks a Kubernetes cluster. It asks through kubectl, which knows how to sign in to each."""
+"""The Kubernetes queries of `meshq check`. They go through kubectl, which can authenticate to any cluster."""
 
 import json
 import shutil
@@ -18,10 +18,10 @@ from meshq.kube.checkup import ClusterFacts, Trial
 from meshq.kube.pod import INJECT, INJECTED, SERVICE
 
 SECONDS = 5
-"""The longest that one question may take."""
+"""Timeout of one request."""
 AT_ONCE = 4
 NAMESPACE = "meshq"
-"""Where `meshq install` puts its programs, if nobody says otherwise."""
+"""The default namespace of `meshq install`."""
 WEBHOOK = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/meshq-webhook"
 REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 INSTALLED = (
@@ -33,7 +33,7 @@ INSTALLED = (
     "clusterroles.rbac.authorization.k8s.io",
     "mutatingwebhookconfigurations.admissionregistration.k8s.io",
 )
-"""Of what `meshq install` prints, that which not everybody may create."""
+"""The resources of `meshq install` that not every user may create."""
 TRIED = {
     "apiVersion": "v1",
     "kind": "Pod",
@@ -49,32 +49,32 @@ TRIED = {
         ],
     },
 }
-"""A pod that every namespace takes. It is never made."""
+"""A pod that every namespace admits. It is created only in a dry run."""
 
 
 class KubernetesAway(OSError):
-    """The message is kubectl's."""
+    """kubectl failed; the message is its own."""
 
 
 def has_cluster() -> bool:
-    """Whether kubectl is there and has a cluster to ask."""
+    """Whether kubectl is installed and has a current context."""
     return shutil.which("kubectl") is not None and bool(_run("config", "current-context").stdout.strip())
 
 
 def before() -> Iterable[Finding]:
-    """Whether meshq can be installed. Raises KubernetesAway."""
+    """Checks whether meshq can be installed. Raises KubernetesAway."""
     with ThreadPoolExecutor(AT_ONCE) as together:
         version = together.submit(_get, "/version")
         dns = together.submit(_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns")
         allowed = dict(zip(INSTALLED, together.map(_may_create, INSTALLED), strict=True))
         found = [checkup.of_version(version.result()), checkup.of_rights(allowed)]
-        with suppress(KubernetesAway):  # not everybody may look there
+        with suppress(KubernetesAway):  # not every user may read kube-system
             found.append(checkup.of_dns(dns.result()))
         return found
 
 
 def after() -> Iterable[Finding]:
-    """Whether it works. Raises KubernetesAway."""
+    """Checks whether the installed meshq works. Raises KubernetesAway."""
     with ThreadPoolExecutor(AT_ONCE) as together:
         ask: Callable[..., Future[Any]] = together.submit
         version, webhook = ask(_get, "/version"), ask(_get, WEBHOOK, missing=True)
@@ -115,7 +115,7 @@ def _try() -> Trial:
 
 
 def _trusted_until(webhook: Mapping[str, Any] | None) -> datetime | None:
-    """As its registration says; None where that names no authority."""
+    """When the webhook's `caBundle` expires; None if there is none."""
     bundle = webhook["webhooks"][0]["clientConfig"].get("caBundle") if webhook else None
     if not bundle:
         return None
@@ -131,7 +131,7 @@ def _items(path: str, selector: str) -> list[Mapping[str, Any]]:
 
 
 def _get(path: str, *, missing: bool = False) -> Any:
-    """`missing`: None for what does not exist."""
+    """With `missing`, returns None for an object that does not exist."""
     done = _run("get", "--raw", path)
     if missing and "(NotFound)" in done.stderr:
         return None
@@ -144,7 +144,8 @@ def _create(path: str, body: Mapping[str, Any]) -> Any:
 
 def _answer(done: "subprocess.CompletedProcess[str]") -> Any:
     if done.returncode:
-        raise KubernetesAway(done.stderr.strip().removeprefix("Error from server ").splitlines()[-1])
+        said = done.stderr.strip().removeprefix("Error from server ").splitlines()
+        raise KubernetesAway(said[-1] if said else f"kubectl ended with {done.returncode} and no message")
     return json.loads(done.stdout)
 
 

@@ -13,25 +13,18 @@ from meshq.cli import (
     contracts,
     control,
     dead,
-    dev,
     examples,
-    gateway,
-    gc,
-    inject,
     install,
+    messages,
     migrate,
     policy,
-    publish,
-    retire,
+    programs,
+    removing,
     route,
     scale,
     show,
-    sidecar,
-    signals,
     subscriptions,
-    tap,
     top,
-    trace,
 )
 
 app = typer.Typer(
@@ -44,38 +37,38 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-app.command("dev")(dev.dev)
+app.command("dev")(programs.dev)
 app.command("call")(call.call)
-app.command("publish")(publish.publish)
+app.command("publish")(call.publish)
 app.command("check")(check.check)
 app.command("services")(show.services)
 app.command("instances")(show.instances)
 app.command("queues")(show.queues)
 app.command("top")(top.top)
-app.command("tap")(tap.tap)
-app.command("trace")(trace.trace)
+app.command("tap")(messages.tap)
+app.command("trace")(messages.trace)
 app.add_typer(dead.app, name="dead")
 app.add_typer(route.app, name="route")
 app.add_typer(scale.app, name="scale")
 app.command("subscriptions")(subscriptions.subscriptions)
-app.command("retire")(retire.retire)
+app.command("retire")(removing.retire)
 app.command("pause")(commands.pause)
 app.command("resume")(commands.resume)
 app.command("drain")(commands.drain)
-app.command("gc")(gc.gc)
+app.command("gc")(removing.gc)
 app.command("bench")(bench.bench)
 app.add_typer(contracts.app, name="contracts")
 app.command("install")(install.install)
 app.command("uninstall")(install.uninstall)
-app.command("inject")(inject.inject)
-app.command("uninject")(inject.uninject)
+app.command("inject")(install.inject)
+app.command("uninject")(install.uninject)
 app.add_typer(policy.app, name="policy")
 app.add_typer(migrate.app, name="migrate")
 app.add_typer(control.app, name="control")
-app.command("signals")(signals.signals)
+app.command("signals")(programs.signals)
 app.command("webhook")(install.webhook)
-app.command("gateway")(gateway.gateway)
-app.command("sidecar")(sidecar.sidecar)
+app.command("gateway")(programs.gateway)
+app.command("sidecar")(programs.sidecar)
 examples.show_in(app)
 
 

@@ -6,14 +6,17 @@ from urllib.parse import quote
 
 import typer
 
+from meshq.adapters.clock import SystemClock
 from meshq.cli.asking import ask, reached, request
+from meshq.cli.check import show_findings
 from meshq.cli.exits import BAD_SETTINGS, FAILED, UNREACHABLE, leave
-from meshq.cli.show import EVERY_SECONDS, AsFormat, ControlUrl, Format, show
-from meshq.cli.tables import Table, rate, table
+from meshq.cli.show import EVERY_SECONDS, AsFormat, ControlUrl, Format, as_yaml, polled, show
+from meshq.cli.tables import Columns, Table, rate, table
+from meshq.core.findings import Health
 
 app = typer.Typer(no_args_is_help=True, help="Move from an old consumer of RabbitMQ to a sidecar.")
 RATES = "msg_rates_age=10&msg_rates_incr=5"
-"""Asks for rates over the last seconds. Those without it are 0 most of the time if the broker collects figures every second."""
+"""Asks for average rates over 10 s. The default rates are mostly 0 if the broker collects statistics every second."""
 Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="In the virtual host of MESHQ_BROKER_URL.")]
 
 
@@ -26,10 +29,7 @@ def plan(
     ] = None,
 ) -> None:
     """Say whether a sidecar can take from the queue, and print its settings. Exits with 1 if it cannot (×)."""
-    from meshq.cli import writing
-    from meshq.cli.check import show_findings
     from meshq.control import migration
-    from meshq.core.findings import Health
 
     found, *_ = _look(queue)
     findings = list(migration.of_queue(found))
@@ -39,7 +39,7 @@ def plan(
     if any(each.health is Health.BAD for each in findings):
         raise typer.Exit(FAILED)
     typer.echo("# The settings of the sidecar beside the new app")
-    typer.echo(writing.as_yaml(migration.settings(found)), nl=False)
+    typer.echo(as_yaml(migration.settings(found)), nl=False)
 
 
 @app.command()
@@ -55,14 +55,13 @@ def watch(queue: Queue, output: AsFormat = Format.TABLE, control: ControlUrl = N
         def look() -> list[dict[str, Any]]:
             return migration.shares(*_look(queue), ask(way, request("GET", "/v1/overview"))["overview"]["services"])
 
-        show(look, _table, output, True, lambda: way.wait(EVERY_SECONDS))
+        show(polled(way, look, EVERY_SECONDS), _table, output, watch=True)
 
 
 def _look(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
-    """What the broker says of the queue, and of all queues and channels in its virtual host."""
+    """The management API's view of the queue, and of all queues and channels in its virtual host."""
     from meshq.adapters.amqp import url as amqp_url
     from meshq.adapters.amqp.administration import Administration
-    from meshq.adapters.clock import SystemClock
 
     url = os.environ.get("MESHQ_BROKER_URL", "")
     try:
@@ -82,14 +81,11 @@ def _look(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[s
 
 
 def _table(rows: list[dict[str, Any]]) -> Table:
-    return table(
-        rows,
-        "",
-        {
-            "TAKEN BY": lambda row: row["by"],
-            ">CONSUMERS": lambda row: row["consumers"],
-            ">A SECOND": lambda row: rate(row["rate"]),
-            ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
-            ">FAILED A SECOND": lambda row: rate(row["failedRate"]),
-        },
-    )
+    columns: Columns = {
+        "TAKEN BY": "by",
+        ">CONSUMERS": "consumers",
+        ">A SECOND": lambda row: rate(row["rate"]),
+        ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
+        ">FAILED A SECOND": lambda row: rate(row["failedRate"]),
+    }
+    return table(rows, "", columns)

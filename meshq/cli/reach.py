@@ -1,5 +1,5 @@
-"""The ways to a mesh for the command line, and their errors. The way through a control API is here, the other one is in
-cli/direct.py."""
+"""How the command line reaches a mesh: the interface, its errors, and the client of a control API. cli/direct.py
+reaches a mesh without one."""
 
 import json
 import os
@@ -10,19 +10,18 @@ from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote, urlsplit
 
 from meshq.core.http import Headers, HttpRequest, HttpResponse, header
-from meshq.core.names import EventAddress
 
 if TYPE_CHECKING:
     import http.client
 
 SECONDS = 10.0
-"""Seconds for a question about the mesh."""
+"""Timeout of a request about the mesh."""
 PUBLISH_SECONDS = 45.0
-"""Seconds for an event: a broker that elects a leader gets half a minute to confirm."""
+"""Timeout of publishing an event: a broker that is electing a leader gets half a minute to confirm."""
 
 
 SILENT_SECONDS = 45.0
-"""A control API sends something at least every 15 s while it has no news."""
+"""Read timeout of an event stream. An idle control API sends a keep-alive about every 15 s."""
 
 
 class MeshAway(Exception):
@@ -39,7 +38,7 @@ class RequestFailed(Exception):
 
 
 class Reach(Protocol):
-    """A way to a mesh. Every method may raise MeshAway and RequestFailed."""
+    """A connection to a mesh. Every method may raise MeshAway and RequestFailed."""
 
     def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
         """Ask the control API."""
@@ -47,16 +46,16 @@ class Reach(Protocol):
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
         """`request.target` is the path at the app."""
 
-    def publish(self, request: HttpRequest, event: EventAddress) -> HttpResponse:
-        """One event or a batch; `request.target` is ignored."""
+    def publish(self, request: HttpRequest) -> HttpResponse:
+        """One event or a batch; `request.target` is /v1/publish/<event>."""
 
     def wait(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 
 
 def checked(response: HttpResponse, what: str) -> HttpResponse:
-    """Returns a good answer of the control API that `what` names. Raises MeshAway and RequestFailed for any other
-    answer."""
+    """Returns `response` if it is a success, else raises MeshAway or RequestFailed. `what` names the control API in the
+    message."""
     if response.status == 204:
         return response
     try:
@@ -74,8 +73,8 @@ def checked(response: HttpResponse, what: str) -> HttpResponse:
 
 
 class ControlApi:
-    """Reaches a mesh through the control API at `url`. `what` names this API in messages. `token` is the operators', ""
-    for none."""
+    """Reaches a mesh through the control API at `url`. `what` names this API in messages. `token` is the operators'
+    token, or ""."""
 
     def __init__(self, url: str, what: str, token: str = "") -> None:
         self.url = urlsplit(url)
@@ -83,7 +82,7 @@ class ControlApi:
         self.token = token
 
     def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        # No web page and no fetched URL can send this header, so it shows that the request was meant.
+        # Neither a web page nor a fetched URL can send this header, so it shows that the request is intended.
         response = self._ask(request._replace(headers=[*request.headers, (b"Meshq-Api", b"1")]), timeout)
         try:
             return checked(response, self._what)
@@ -97,23 +96,23 @@ class ControlApi:
         target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target
         return self._ask(request._replace(target=target), timeout + SECONDS)
 
-    def publish(self, request: HttpRequest, event: EventAddress) -> HttpResponse:
-        return self._ask(request._replace(target=f"/v1/publish/{event}".encode()), PUBLISH_SECONDS)
+    def publish(self, request: HttpRequest) -> HttpResponse:
+        return self._ask(request, PUBLISH_SECONDS)
 
     def wait(self, seconds: float) -> None:
         time.sleep(seconds)
 
     def close(self) -> None:
-        """Each question has its own connection."""
+        """Nothing to close: each request has its own connection."""
 
     def with_token(self, headers: Headers) -> Headers:
-        """A token in `headers` stays."""
+        """Adds the operators' token, unless `headers` has a token already."""
         if not self.token or header(headers, b"meshq-token") is not None:
             return headers
         return [*headers, (b"Meshq-Token", self.token.encode())]
 
     def events(self, path: str) -> Iterator[tuple[str, Any]]:
-        """Server-sent events, each with its kind and its JSON, until the server ends them. Raises MeshAway,
+        """Yields the kind and the JSON of each server-sent event until the stream ends. Raises MeshAway,
         RequestFailed."""
         asked = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], None)
         with self._answered(asked, SILENT_SECONDS) as answer:
@@ -134,7 +133,7 @@ class ControlApi:
 
     @contextmanager
     def _answered(self, request: HttpRequest, timeout: float) -> "Iterator[http.client.HTTPResponse]":
-        """The answer before its body. `timeout` is for each part of it."""
+        """Yields the response with its body unread. `timeout` applies to each socket operation."""
         import http.client
 
         url = self.url

@@ -1,10 +1,11 @@
 """`meshq route`: show, set and clear the route policy of a service.
 
-Only the form of the options is checked here. The parser of policies checks their meaning.
+Only the form of the options is checked here. The policy parser checks their meaning.
 """
 
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,9 +13,8 @@ import typer
 
 from meshq.cli import reach, tables
 from meshq.cli.asking import ask, json_of, reached, request, segment
-from meshq.cli.exits import FAILED, leave
 from meshq.cli.given import checked, map_of
-from meshq.cli.show import ControlUrl, DryRun, Format, Watch, show_view, write
+from meshq.cli.show import ControlUrl, DryRun, Format, Watch, format_option, show_view, write
 from meshq.core.http import header
 from meshq.core.names import check_service
 from meshq.core.policy import WhenAbsent
@@ -23,7 +23,6 @@ from meshq.core.policy_parsing import KEYS
 app = typer.Typer(
     help="Which version gets which calls, and who may call. A route policy also says what happens while no instance is ready.",
     no_args_is_help=True,
-    add_completion=False,
 )
 
 
@@ -36,7 +35,7 @@ def show(
         str | None, typer.Argument(metavar="SERVICE", help="Default: all services.", callback=checked(check_service))
     ] = None,
     output: Annotated[
-        Format | None, typer.Option("-o", "--output", help="The format. Default: YAML for one policy, a table for all.")
+        Format | None, format_option("The format. Default: YAML for one policy, a table for all.")
     ] = None,
     watch: Watch = False,
     control: ControlUrl = None,
@@ -45,29 +44,21 @@ def show(
 
     Exits with 1 if the service has no policy; with --watch that is shown as an empty one.
     """
-    if watch:
-        _watch(service, output, control)
-        return
-    with reached(control) as way:
-        if service is None:
-            write(ask(way, request("GET", "/v1/routes")), tables.policies, output or Format.TABLE)
-        else:
-            found = ask(way, request("GET", f"/v1/routes/{segment(service)}"))
-            write(found, _alone, output or Format.YAML)
+    if service is None:
+        show_view(control, "/v1/routes", {}, tables.policies, output or Format.TABLE, watch)
+    elif watch:
+        show_view(control, "/v1/routes", {}, _alone, output or Format.YAML, watch, partial(_policy_of, service))
+    else:
+        with reached(control) as way:
+            write(ask(way, request("GET", f"/v1/routes/{segment(service)}")), _alone, output or Format.YAML)
 
 
 def _alone(policy: dict[str, Any]) -> tables.Table:
     return tables.policies([policy])
 
 
-def _watch(service: str | None, output: Format | None, control: str | None) -> None:
-    def one(policies: list[dict[str, Any]]) -> dict[str, Any]:
-        return next((policy for policy in policies if policy["service"] == service), {"service": service})
-
-    if service is None:
-        show_view(control, "/v1/routes", {}, tables.policies, output or Format.TABLE, True)
-    else:
-        show_view(control, "/v1/routes", {}, _alone, output or Format.YAML, True, one)
+def _policy_of(service: str, policies: list[dict[str, Any]]) -> dict[str, Any]:
+    return next((policy for policy in policies if policy["service"] == service), {"service": service})
 
 
 Current = Annotated[
@@ -124,8 +115,7 @@ Unset = Annotated[
     list[str] | None, typer.Option(metavar="KEY", help=f"Remove a part of the policy: {', '.join(KEYS[1:])}.")
 ]
 PolicyFormat = Annotated[
-    Format | None,
-    typer.Option("-o", "--output", help="The format in which the new policy is shown. Default: only the changes."),
+    Format | None, format_option("The format in which the new policy is shown. Default: only the changes.")
 ]
 
 
@@ -165,16 +155,14 @@ def set_policy(
     with reached(control) as way:
         before = _present(way, path, service)
         wanted = merged(before if whole is None else whole, given, unset or [])
-        asked = request("PUT", path, wanted, dryRun="true" if dry_run else None)
-        response = way.ask(asked, reach.SECONDS)
+        response = way.ask(request("PUT", path, wanted, dryRun=dry_run), reach.SECONDS)
     after = json_of(response)
     if output is not None:
         write(after, _alone, output)
     else:
         for line in changes(before, after) or [f"{service}: nothing changed"]:
             typer.echo(line)
-    doubts = header(response.headers, b"meshq-doubts")
-    if doubts:
+    if doubts := header(response.headers, b"meshq-doubts"):
         for doubt in doubts.decode("latin-1").split("; "):
             typer.echo(f"meshq: {doubt}", err=True)
 
@@ -184,12 +172,7 @@ def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None)
     """Remove a policy. Calls without a version then go to the current major version again, and every service may call."""
     path = f"/v1/routes/{segment(service)}"
     with reached(control) as way:
-        try:
-            found = ask(way, request("GET" if dry_run else "DELETE", path))
-        except reach.RequestFailed as failed:
-            if failed.status != 404:
-                raise
-            leave(FAILED, str(failed))
+        found = ask(way, request("GET" if dry_run else "DELETE", path))
     if dry_run:
         typer.echo("\n".join(changes(found, {"service": service})))
     else:
@@ -221,9 +204,9 @@ def _present(way: reach.Reach, path: str, service: str) -> dict[str, Any]:
 
 
 def merged(policy: Mapping[str, Any], given: Mapping[str, Any], unset: list[str]) -> dict[str, Any]:
-    """`policy` changed by the options; None: not given. If the fallback list changes and `whenAbsent` is not given,
-    `whenAbsent` is removed, so that it follows the list again (policy_parsing). Otherwise the list could have no
-    effect."""
+    """`policy` with the options applied; an option that is None was not given. If the fallback list changes and
+    `whenAbsent` is not given, `whenAbsent` is removed, so that its default follows the new list (policy_parsing).
+    Otherwise the list might have no effect."""
     unknown = [key for key in unset if key not in KEYS[1:]]
     if unknown:
         raise typer.BadParameter(f"{unknown[0]!r} is not one of {', '.join(KEYS[1:])}", param_hint="--unset")
@@ -245,10 +228,8 @@ def _weight(text: str) -> tuple[str, int]:
 
 
 def _mirror(said: str, _: Any) -> dict[str, Any]:
-    version, equals, percent = said.partition("=")
+    version, _equals, percent = said.partition("=")
     try:
-        if not equals:
-            raise ValueError(said)
         return {"to": version.strip(), "percent": float(percent.strip().removesuffix("%"))}
     except ValueError as error:
         raise typer.BadParameter(
@@ -257,7 +238,7 @@ def _mirror(said: str, _: Any) -> dict[str, Any]:
 
 
 def _deprecated(said: list[str], present: Any) -> dict[str, Any]:
-    """Other versions stay deprecated; --unset deprecated ends all."""
+    """Other versions stay deprecated; `--unset deprecated` clears them all."""
     found = dict(present or {})
     for each in said:
         version, _, sunset = each.partition("=")

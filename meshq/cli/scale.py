@@ -1,46 +1,43 @@
 """`meshq scale`: how many replicas each version of each service should have, and why."""
 
 from collections.abc import Iterable
-from typing import Annotated, Any
+from dataclasses import replace
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshq.cli import scale_manifest, scale_record, simulate
-from meshq.cli.asking import SCALE_SECONDS, SignalsUrl, ask, decisions, request, signals_reached
-from meshq.cli.show import AsFormat, ControlUrl, Format, Watch, show
-from meshq.cli.tables import Cell, Table, clean, duration, rate, shown, table
+from meshq.cli.asking import SCALE_SECONDS, ServiceAndMajor, SignalsUrl, ask, decisions, request, signals_reached
+from meshq.cli.given import duration_option
+from meshq.cli.show import AsFormat, ControlUrl, Format, Watch, polled, progress, show, write
+from meshq.cli.tables import Cell, Columns, Table, clean, duration, rate, shown, table
+from meshq.core.scaling.values import DEFAULT_MAX
+from meshq.core.units import parse_duration_ms, show_duration_ms
+
+if TYPE_CHECKING:
+    from meshq.scaling.simulate.traces import Trace
 
 EVERY_SECONDS = 2.0
+LONGEST_RECORDING_MS = 86_400_000
 
 app = typer.Typer(
     help="How many replicas each version should have, and why. Also manifests for Kubernetes, traces and simulations.",
     no_args_is_help=True,
-    add_completion=False,
 )
 
-app.command("manifest")(scale_manifest.manifest)
-app.command("record")(scale_record.record)
-app.command("simulate")(simulate.simulate)
 
-
-@app.command()
 def status(
     output: AsFormat = Format.TABLE, watch: Watch = False, signals: SignalsUrl = None, control: ControlUrl = None
 ) -> None:
     """Show how many replicas every version should have, and why."""
     with signals_reached(signals, control) as way:
-        show(
-            lambda: ask(way, request("GET", "/v1/scale"), SCALE_SECONDS),
-            status_table,
-            output,
-            watch,
-            lambda: way.wait(EVERY_SECONDS),
-        )
+        rows = polled(way, lambda: ask(way, request("GET", "/v1/scale"), SCALE_SECONDS), EVERY_SECONDS)
+        show(rows, status_table, output, watch)
 
 
-@app.command()
 def explain(
-    service: Annotated[str, typer.Argument(metavar="SERVICE[@MAJOR]", help="orders, orders@2")],
+    service: ServiceAndMajor,
     output: AsFormat = Format.TABLE,
     watch: Watch = False,
     signals: SignalsUrl = None,
@@ -49,7 +46,7 @@ def explain(
     """Show the terms behind the number of replicas, and the rule that held it back."""
     name, _, major = service.partition("@")
     with signals_reached(signals, control) as way:
-        show(lambda: decisions(way, name, major), terms_table, output, watch, lambda: way.wait(EVERY_SECONDS))
+        show(polled(way, lambda: decisions(way, name, major), EVERY_SECONDS), terms_table, output, watch)
 
 
 _TERMS = {
@@ -87,24 +84,21 @@ _DATES = {
 
 
 def status_table(body: list[dict[str, Any]]) -> Table:
-    return table(
-        body,
-        "no services: none has registered yet",
-        {
-            "TOPIC": lambda row: row["topic"],
-            "VERSION": lambda row: row["version"],
-            ">REPLICAS": lambda row: row["replicas"],
-            ">DESIRED": lambda row: Cell(shown(row["desired"]), "yellow" if row["desired"] != row["replicas"] else ""),
-            ">WAITING": lambda row: row["ready"],
-            ">IN FLIGHT": lambda row: row["inFlight"],
-            ">IN/S": lambda row: rate(row["arrivalRate"]),
-            ">TAKES": lambda row: _takes(row["serviceSeconds"]),
-            ">OLDEST": lambda row: duration(row["oldestAgeSeconds"]),
-            "REASON": lambda row: Cell(
-                f"{'stale: ' if row['stale'] else ''}{clean(row['reason'])}", "red" if row["stale"] else ""
-            ),
-        },
-    )
+    columns: Columns = {
+        "TOPIC": "topic",
+        "VERSION": "version",
+        ">REPLICAS": "replicas",
+        ">DESIRED": lambda row: Cell(shown(row["desired"]), "yellow" if row["desired"] != row["replicas"] else ""),
+        ">WAITING": "ready",
+        ">IN FLIGHT": "inFlight",
+        ">IN/S": lambda row: rate(row["arrivalRate"]),
+        ">TAKES": lambda row: _takes(row["serviceSeconds"]),
+        ">OLDEST": lambda row: duration(row["oldestAgeSeconds"]),
+        "REASON": lambda row: Cell(
+            f"{'stale: ' if row['stale'] else ''}{clean(row['reason'])}", "red" if row["stale"] else ""
+        ),
+    }
+    return table(body, "no services: none has registered yet", columns)
 
 
 def terms_table(body: list[dict[str, Any]]) -> Table:
@@ -128,10 +122,218 @@ def _lines(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
 
 
 def _figure(value: float | None) -> str:
-    """Four digits, or as many as a whole number has."""
+    """Four significant digits, or the whole number from 1000 on."""
     return shown(None if value is None else f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}")
 
 
 def _takes(seconds: float | None) -> str:
-    """Below a second in milliseconds: 0.4ms, 50ms; above as `duration`."""
+    """Milliseconds below one second (0.4ms, 50ms), otherwise as `duration`."""
     return duration(seconds) if seconds is None or seconds >= 1 else f"{seconds * 1000:.3g}ms"
+
+
+def _check_duration(text: str) -> None:
+    if not 0 < parse_duration_ms(text) <= LONGEST_RECORDING_MS:
+        raise ValueError(f"{text} is not a time above 0 and up to {show_duration_ms(LONGEST_RECORDING_MS)}")
+
+
+def record(
+    service: ServiceAndMajor,
+    duration: Annotated[str, duration_option("--for", help="30s, 10m, 1d at most.", check=_check_duration)] = "10m",
+    out: Annotated[Path, typer.Option(metavar="FILE", help="The trace.")] = Path("trace.csv"),
+    signals: SignalsUrl = None,
+    control: ControlUrl = None,
+) -> None:
+    """Record the messages to a service, and how long each takes, as a trace for `meshq scale simulate`.
+
+    Ctrl-C ends the recording early and keeps what was recorded. A message that fails and is tried again is recorded
+    again. If several replicas of `meshq signals` run, --signals must name one of them, because each counts for itself.
+    """
+    from meshq.cli.scale_record import TraceRecorder, draft_of
+    from meshq.scaling.simulate import traces
+
+    with draft_of(out) as draft:
+        with signals_reached(signals, control) as way:
+            recorder = TraceRecorder(way, service)
+            typer.echo(f"recording {recorder.topic} for {duration} at most, until Ctrl-C: {out}", err=True)
+
+            seconds = parse_duration_ms(duration) / 1000
+            try:
+                with progress(f"recording {recorder.topic}", seconds) as done:
+                    recorder.go_on(seconds, done)
+            except KeyboardInterrupt:
+                typer.echo("ended early", err=True)
+        trace = recorder.trace()
+        traces.write(trace, draft)
+    typer.echo(
+        f"{out}: {len(trace.arrivals)} messages in {trace.lasts:g} s, of {trace.service:.4g} s of work each; "
+        f"`meshq scale simulate {out}` replays it"
+    )
+
+
+def simulate(
+    files: Annotated[
+        list[Path], typer.Argument(metavar="TRACE...", help="Traces, as `meshq scale record` writes them.")
+    ],
+    policy: Annotated[
+        str | None,
+        typer.Option(metavar="P", help="The scaling policy, such as wait=10s,max=60. Default: the one in each trace."),
+    ] = None,
+    seed: Annotated[int, typer.Option(metavar="N", help="The seed of start-up times and of the times of looks.")] = 0,
+    output: AsFormat = Format.TABLE,
+) -> None:
+    """Replay traces through meshq's scaling rule: how long messages would wait, and what the replicas would cost.
+
+    A message is late if it waited longer than the target. A reversal is a change in the other direction within ten
+    minutes. The same traces and seed give the same figures.
+    """
+    from meshq.scaling.simulate.runs import SimulatedRun, about
+
+    found = [{**about(trace), **SimulatedRun(trace, seed).figures()} for trace in _read_traces(files, policy)]
+    rounded = [
+        {key: round(value, 2) if isinstance(value, float) else value for key, value in row.items()} for row in found
+    ]
+    write(rounded, _outcomes_table, output)
+
+
+def _outcomes_table(body: list[dict[str, Any]]) -> Table:
+    columns: Columns = {
+        "TRACE": "trace",
+        ">TARGET": lambda row: f"{row['wait']:g}s",
+        ">LATE %": lambda row: f"{row['missed']:.2f}",
+        ">P50 WAIT": lambda row: f"{row['p50']:.1f}s",
+        ">P99 WAIT": lambda row: f"{row['p99']:.1f}s",
+        ">POD-HOURS": lambda row: f"{row['podSeconds'] / 3600:.2f}",
+        ">REVERSALS/H": lambda row: f"{row['reversals']:.1f}",
+    }
+    return table(body, "no traces", columns)
+
+
+def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
+    from meshq.core.maps import BadMap
+    from meshq.core.scaling.policy import read_policy
+    from meshq.scaling.simulate.traces import BadTrace, read
+
+    given: dict[str, Any] = {}
+    for part in () if policy is None else policy.split(","):
+        key, equals, value = (each.strip() for each in part.partition("="))
+        if not equals:
+            raise typer.BadParameter(f"{part!r} is not a setting such as wait=10s", param_hint="--policy")
+        given[key] = value
+    try:
+        traces = [read(file) for file in files]
+        return [replace(trace, policy=read_policy(given, trace.policy)) for trace in traces]
+    except BadTrace as error:
+        raise typer.BadParameter(str(error), param_hint="TRACE") from error
+    except BadMap as error:
+        raise typer.BadParameter(str(error), param_hint="--policy") from error
+
+
+class For(StrEnum):
+    KEDA = "keda"
+    HPA = "hpa"
+    PROMETHEUS_ADAPTER = "prometheus-adapter"
+    DIRECT = "direct"
+
+
+Kind = Annotated[
+    For,
+    typer.Option(
+        "--for",
+        help="keda; hpa: a HorizontalPodAutoscaler that asks meshq; prometheus-adapter; or direct: meshq itself changes the replicas.",
+    ),
+]
+Version = Annotated[
+    str | None,
+    typer.Option(metavar="MAJOR", help="The major version that the Deployment runs, if the service has several."),
+]
+Namespace = Annotated[str, typer.Option(metavar="NS", help="The namespace of the Deployment.")]
+Deployment = Annotated[
+    str | None, typer.Option(metavar="NAME", help="The name of the Deployment. Default: the service's name.")
+]
+Least = Annotated[
+    int | None,
+    typer.Option("--min", metavar="N", help="The least replicas. Default: as few as the way of scaling allows."),
+]
+Most = Annotated[int, typer.Option("--max", metavar="N", help="The most replicas.")]
+Wait = Annotated[
+    str | None,
+    typer.Option(
+        metavar="D",
+        help="How long a message may wait, such as 10s, instead of the service's scaling policy. Only for KEDA.",
+    ),
+]
+Quantile = Annotated[
+    float | None,
+    typer.Option(metavar="Q", help="The share of all messages that --wait holds for, such as 0.95. Only for KEDA."),
+]
+Address = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT", help="The address of `meshq signals`. Default: meshq-signals in the same namespace."
+    ),
+]
+Kubernetes = Annotated[str, typer.Option(metavar="VERSION", help="The cluster's version.")]
+Prometheus = Annotated[
+    str | None, typer.Option(metavar="URL", help="Have KEDA ask Prometheus at this URL instead of `meshq signals`.")
+]
+ScaleToZero = Annotated[
+    bool, typer.Option("--scale-to-zero", help="The cluster has turned on the feature gate HPAScaleToZero.")
+]
+WithApiservice = Annotated[
+    bool,
+    typer.Option(
+        "--with-apiservice",
+        help="Also print the manifests that register `meshq signals` for external metrics. Only for an HPA.",
+    ),
+]
+
+
+def manifest(
+    service: ServiceAndMajor,
+    kind: Kind,
+    version: Version = None,
+    namespace: Namespace = "default",
+    deployment: Deployment = None,
+    least: Least = None,
+    most: Most = DEFAULT_MAX,
+    wait: Wait = None,
+    quantile: Quantile = None,
+    address: Address = None,
+    kubernetes: Kubernetes = "1.35",
+    prometheus: Prometheus = None,
+    scale_to_zero: ScaleToZero = False,
+    with_apiservice: WithApiservice = False,
+) -> None:
+    """Print the Kubernetes manifests that scale a service, with comments on known traps. Pipe them into `kubectl apply
+    -f -`."""
+    from meshq.scaling.manifest_plan import BadPlan, ManifestPlan, parse_kubernetes, parse_version
+    from meshq.scaling.manifests import manifest as written
+
+    name, at, major = service.partition("@")
+    if at and version is not None and version != major:
+        raise typer.BadParameter(f"{service} names another version already", param_hint="--version")
+    said = major if at else version
+    try:
+        plan = ManifestPlan(
+            service=name,
+            major=None if said is None else parse_version(said),
+            namespace=namespace,
+            deployment=deployment or "",
+            min=least,
+            max=most,
+            wait=wait,
+            quantile=quantile,
+            address=address or "",
+            kubernetes=parse_kubernetes(kubernetes),
+            prometheus=prometheus or "",
+            scale_to_zero=scale_to_zero,
+            with_apiservice=with_apiservice,
+        )
+        text = written(plan, kind.value)
+    except BadPlan as error:
+        raise typer.BadParameter(str(error), param_hint=error.option) from error
+    typer.echo(text, nl=False)
+
+
+for command in (manifest, record, simulate, status, explain):
+    app.command()(command)

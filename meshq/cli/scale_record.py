@@ -1,100 +1,48 @@
-"""`meshq scale record`: the messages to a live service and their duration, as a trace for `meshq scale simulate`."""
+"""The work of `meshq scale record`: it counts the messages to a live service, and keeps the file of their trace."""
 
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Any
 
 import typer
 
 from meshq.adapters.clock import SystemClock
 from meshq.cli import reach, tables
-from meshq.cli.asking import SignalsUrl, decisions, major_of, signals_reached
+from meshq.cli.asking import decisions, major_of
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import checked
-from meshq.cli.show import ControlUrl
-from meshq.core.units import parse_duration_ms, show_duration_ms
-
-if TYPE_CHECKING:
-    from meshq.cli.writing import Progress
-    from meshq.scaling.simulate.traces import Trace
+from meshq.cli.show import Progress
+from meshq.core.maps import BadMap
+from meshq.scaling.simulate.recording import Look, Recording, empty_trace, look_of, usual_takes
+from meshq.scaling.simulate.traces import Trace
 
 EVERY_SECONDS = 1.0
-"""Seconds between two questions. An embedded mesh counts every second, others every five."""
+"""The polling interval. An embedded mesh counts messages every second, other meshes every five."""
 SAY_EVERY = 60.0
-LONGEST_MS = 86_400_000
 ROOM = 4096
 """Bytes that must fit on the disk before the recording begins."""
 
 
-def _check_duration(text: str) -> None:
-    if not 0 < parse_duration_ms(text) <= LONGEST_MS:
-        raise ValueError(f"{text} is not a time above 0 and up to {show_duration_ms(LONGEST_MS)}")
+class TraceRecorder:
+    """The constructor makes the first request. Raises reach.MeshAway, reach.RequestFailed."""
 
-
-def record(
-    service: Annotated[str, typer.Argument(metavar="SERVICE[@MAJOR]", help="orders, orders@2")],
-    duration: Annotated[
-        str, typer.Option("--for", metavar="D", help="30s, 10m, 1d at most.", callback=checked(_check_duration))
-    ] = "10m",
-    out: Annotated[Path, typer.Option(metavar="FILE", help="The trace.")] = Path("trace.csv"),
-    signals: SignalsUrl = None,
-    control: ControlUrl = None,
-) -> None:
-    """Record the messages to a service, and how long each takes, as a trace for `meshq scale simulate`.
-
-    Ctrl-C ends the recording early and keeps what was recorded. A message that fails and is tried again is recorded
-    again. If several replicas of `meshq signals` run, --signals must name one of them, because each counts for itself.
-    """
-    from meshq.scaling.simulate.traces import write
-
-    with _draft(out) as draft:
-        with signals_reached(signals, control) as way:
-            recorder = _Recorder(way, service)
-            recorder.begin()
-            typer.echo(f"recording {recorder.topic} for {duration} at most, until Ctrl-C: {out}", err=True)
-            from meshq.cli import writing
-
-            seconds = parse_duration_ms(duration) / 1000
-            try:
-                with writing.progress(f"recording {recorder.topic}", seconds) as show:
-                    recorder.go_on(seconds, show)
-            except KeyboardInterrupt:
-                typer.echo("ended early", err=True)
-        trace = recorder.trace()
-        write(trace, draft)
-    typer.echo(
-        f"{out}: {len(trace.arrivals)} messages in {trace.lasts:g} s, of {trace.service:.4g} s of work each; "
-        f"`meshq scale simulate {out}` replays it"
-    )
-
-
-class _Recorder:
     def __init__(self, way: reach.Reach, service: str) -> None:
-        from meshq.scaling.simulate.recording import Recording
-
         self._way = way
         self._service, _, self._major = service.partition("@")
         self._clock = SystemClock()
         self._recording = Recording()
         self._told_at = self._at = 0.0
-        """When the last new counts came, by this machine's clock and by the server's."""
+        """When the latest counts arrived, by this machine's clock and by the server's."""
         self._said = ""
-
-    @property
-    def topic(self) -> str:
-        return str(self._first["topic"])
-
-    def begin(self) -> None:
-        """Ask for the first time. Raises reach.MeshAway, reach.RequestFailed."""
         self._first = self._last = self._row()
         self._major = major_of(self._first)
+        self.topic: str = self._first["topic"]
         self._take(self._first)
 
-    def go_on(self, seconds: float, show: "Progress") -> None:
-        """Record for so long, or until the trace is full."""
+    def go_on(self, seconds: float, show: Progress) -> None:
+        """Record for `seconds`, or until the trace is full."""
         begun = said = self._clock.monotonic()
         while (now := self._clock.monotonic()) - begun < seconds:
             self._way.wait(min(EVERY_SECONDS, seconds - (now - begun)))
@@ -107,11 +55,8 @@ class _Recorder:
                 said = self._clock.monotonic()
                 typer.echo(self._progress(), err=True)
 
-    def trace(self) -> "Trace":
+    def trace(self) -> Trace:
         """Exits with 1 if there is nothing to replay."""
-        from meshq.core.maps import BadPolicy
-        from meshq.scaling.simulate.recording import recorded
-
         recording = self._recording
         if not recording.known:
             leave(FAILED, f"nothing is written: the number of messages to {self.topic} is unknown: {self._said}")
@@ -119,8 +64,8 @@ class _Recorder:
             spent = tables.duration(recording.seconds)
             leave(FAILED, f"nothing is written: no message came to {self.topic} in {spent}")
         try:
-            trace = recording.trace(recorded(self._first, self._last))
-        except BadPolicy as error:
+            trace = recording.trace(empty_trace(self._first, self._last), usual_takes(self._last))
+        except BadMap as error:
             leave(FAILED, f"nothing is written: the scaling policy of {self.topic} cannot be used for a trace: {error}")
         if trace is None:
             leave(
@@ -135,13 +80,9 @@ class _Recorder:
             self._take(self._row())
         except (reach.MeshAway, reach.RequestFailed) as error:
             self._say(str(error))
-            from meshq.scaling.simulate.recording import Look
-
             self._recording.take(Look(self._at + self._clock.monotonic() - self._told_at, None, None))
 
     def _take(self, row: dict[str, Any]) -> None:
-        from meshq.scaling.simulate.recording import look_of
-
         try:
             look = look_of(row)
         except ValueError as error:
@@ -163,7 +104,7 @@ class _Recorder:
         return found[0]
 
     def _say(self, sentence: str) -> None:
-        """Each sentence is printed once, until another one comes."""
+        """Prints `sentence`, unless it repeats the previous one."""
         if sentence != self._said:
             typer.echo(f"meshq: the number of new messages is unknown now: {sentence}", err=True)
         self._said = sentence
@@ -176,9 +117,9 @@ class _Recorder:
 
 
 @contextmanager
-def _draft(out: Path) -> Iterator[Path]:
-    """A file that replaces `out` once the trace is whole, so that a full disk does not destroy an older trace. Exits
-    with 1 if it cannot be written."""
+def draft_of(out: Path) -> Iterator[Path]:
+    """A temporary file that replaces `out` once the trace is complete, so that a full disk does not destroy an older
+    trace. Exits with 1 if it cannot be written."""
     file = Path(os.path.realpath(out))
     draft = file.with_name(f"{file.name}.{os.getpid()}.part")
     try:

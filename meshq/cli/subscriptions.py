@@ -7,7 +7,7 @@ import typer
 
 from meshq.cli import tables
 from meshq.cli.asking import ask, reached, request, segment
-from meshq.cli.show import AsFormat, ControlUrl, DryRun, Format, Watch, show_view, write
+from meshq.cli.show import AsFormat, ControlUrl, DryRun, Format, Watch, show_view, tell
 from meshq.core.units import counted
 
 REMOVE_SECONDS = 60.0
@@ -51,8 +51,5 @@ def _remove(control: str | None, service: str, name: str, output: Format, *, dry
                 typer.confirm(f"drop {events} that wait in {name} of {service}?", abort=True, err=True)
         if not dry_run:
             found = ask(way, request("DELETE", path), REMOVE_SECONDS)
-    if output is Format.TABLE:
-        done = "would be" if dry_run else "is"
-        typer.echo(f"{name} of {service} {done} removed; {counted(found['dropped'], 'event')} dropped")
-    else:
-        write(found, lambda body: tables.subscriptions([body]), output)
+    done = "would be" if dry_run else "is"
+    tell(found, f"{name} of {service} {done} removed; {counted(found['dropped'], 'event')} dropped", output)

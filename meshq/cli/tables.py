@@ -31,96 +31,85 @@ class Table(NamedTuple):
     """The columns that are aligned to the right."""
 
 
-def table(body: Iterable[Any], empty: str, columns: Mapping[str, Callable[[Any], object]]) -> Table:
-    """`columns`: heading -> the value of a row. A heading with a `>` in front stands for a column that is aligned to
-    the right. The column NOTE is left out if no row has a note."""
-    rows = [tuple(_cell(show(row)) for show in columns.values()) for row in body]
+Columns = Mapping[str, str | Callable[[Any], object]]
+"""Heading -> a key of the row, or a function of the row. A `>` before the heading aligns the column to the right."""
+
+
+def table(body: Iterable[Any], empty: str, columns: Columns) -> Table:
+    """The column NOTE is left out if no row has a note."""
+    rows = [tuple(_cell(row, column) for column in columns.values()) for row in body]
     count = len(columns) - ("NOTE" in columns and not any(row[-1].text for row in rows))
     headings = tuple(columns)[:count]
     right = frozenset(number for number, heading in enumerate(headings) if heading.startswith(">"))
     return Table(tuple(each.lstrip(">") for each in headings), [row[:count] for row in rows], empty, right)
 
 
-def _cell(value: object) -> Cell:
+def _cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
+    value = row[column] if isinstance(column, str) else column(row)
     return value if isinstance(value, Cell) else Cell(shown(value))
 
 
 def services(body: list[dict[str, Any]]) -> Table:
     versions = [{**version, "service": service} for service in body for version in service["versions"]]
-    return table(
-        versions,
-        "no services: none has registered yet",
-        {
-            "SERVICE": lambda row: row["service"]["name"],
-            "VERSION": lambda row: row["version"],
-            "TOPIC": lambda row: row["topic"],
-            ">INSTANCES": lambda row: row["instances"],
-            ">READY": lambda row: Cell(str(row["ready"]), "red" if row["instances"] and not row["ready"] else ""),
-            "STATES": lambda row: _states(row["states"]),
-            "NOTE": lambda row: (
-                "current" if row["topic"] == f"{row['service']['name']}.v{row['service'].get('current')}" else ""
-            ),
-        },
-    )
+    columns: Columns = {
+        "SERVICE": lambda row: row["service"]["name"],
+        "VERSION": "version",
+        "TOPIC": "topic",
+        ">INSTANCES": "instances",
+        ">READY": lambda row: Cell(str(row["ready"]), "red" if row["instances"] and not row["ready"] else ""),
+        "STATES": lambda row: _states(row["states"]),
+        "NOTE": lambda row: (
+            "current" if row["topic"] == f"{row['service']['name']}.v{row['service'].get('current')}" else ""
+        ),
+    }
+    return table(versions, "no services: none has registered yet", columns)
 
 
 def instances(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
     at = now or datetime.now(UTC)
-    return table(
-        body,
-        "no instances",
-        {
-            "SERVICE": lambda row: row["service"],
-            "VERSION": lambda row: row["version"],
-            "INSTANCE": lambda row: row["id"],
-            "STATE": lambda row: Cell(row["state"], STATE_STYLES.get(row["state"], "")),
-            ">LAST SEEN": lambda row: ago(row["lastSeen"], at),
-            ">IN FLIGHT": lambda row: f"{row['inFlight']}/{row['capacity']}" if row["capacity"] else None,
-            "ADDRESS": lambda row: row["address"] or None,
-            "NOTE": lambda row: note(row, at),
-        },
-    )
+    columns: Columns = {
+        "SERVICE": "service",
+        "VERSION": "version",
+        "INSTANCE": "id",
+        "STATE": lambda row: Cell(row["state"], STATE_STYLES.get(row["state"], "")),
+        ">LAST SEEN": lambda row: ago(row["lastSeen"], at),
+        ">IN FLIGHT": lambda row: f"{row['inFlight']}/{row['capacity']}" if row["capacity"] else None,
+        "ADDRESS": lambda row: row["address"] or None,
+        "NOTE": lambda row: note(row, at),
+    }
+    return table(body, "no instances", columns)
 
 
 def policies(body: list[dict[str, Any]]) -> Table:
-    return table(
-        body,
-        "no route policies: calls without a version go to the current major version",
-        {
-            "SERVICE": lambda row: row["service"],
-            "WEIGHTS": lambda row: ", ".join(f"v{v} {weight}" for v, weight in row.get("weights", {}).items()) or None,
-            "ELSE": lambda row: ", ".join(_short(*part) for part in row.items() if part[0] not in _OF_POLICY),
-        },
-    )
+    columns: Columns = {
+        "SERVICE": "service",
+        "WEIGHTS": lambda row: ", ".join(f"v{v} {weight}" for v, weight in row.get("weights", {}).items()) or None,
+        "ELSE": lambda row: ", ".join(_short(*part) for part in row.items() if part[0] not in _OF_POLICY),
+    }
+    return table(body, "no route policies: calls without a version go to the current major version", columns)
 
 
 def reasons(body: dict[str, Any]) -> Table:
-    return table(
-        body["reasons"],
-        "nothing uses it",
-        {
-            "USED BY": lambda row: row["kind"],
-            "HOW": lambda row: clean(row["detail"]),
-            "PASSED OVER WITH": lambda row: "--force" if row["forcible"] else "",
-        },
-    )
+    columns: Columns = {
+        "USED BY": "kind",
+        "HOW": lambda row: clean(row["detail"]),
+        "PASSED OVER WITH": lambda row: "--force" if row["forcible"] else "",
+    }
+    return table(body["reasons"], "nothing uses it", columns)
 
 
 def subscriptions(body: list[dict[str, Any]]) -> Table:
-    return table(
-        body,
-        "no subscriptions: no service gets events",
-        {
-            "EVENT": lambda row: row["event"],
-            "TOPIC": lambda row: row["topic"],
-            "NAME": lambda row: row["name"],
-            "MODE": lambda row: row["mode"],
-            "PATH": lambda row: clean(row["path"] or UNKNOWN),
-            ">READY": lambda row: row["ready"],
-            ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "" if row["consumers"] else "red"),
-            "NOTE": _unheard,
-        },
-    )
+    columns: Columns = {
+        "EVENT": "event",
+        "TOPIC": "topic",
+        "NAME": "name",
+        "MODE": "mode",
+        "PATH": lambda row: clean(row["path"] or UNKNOWN),
+        ">READY": "ready",
+        ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "" if row["consumers"] else "red"),
+        "NOTE": _unheard,
+    }
+    return table(body, "no subscriptions: no service gets events", columns)
 
 
 def _unheard(row: dict[str, Any]) -> Cell:
@@ -131,27 +120,24 @@ def _unheard(row: dict[str, Any]) -> Cell:
 
 def queues(body: list[dict[str, Any]]) -> Table:
     at_work = {queue["topic"] for queue in body if queue["consumers"] and queue["kind"] in ("call", "work")}
-    return table(
-        body,
-        "no queues: no service has declared one yet",
-        {
-            "TOPIC": lambda row: row["topic"],
-            "QUEUE": lambda row: row["queue"],
-            "KIND": lambda row: row["kind"],
-            ">READY": lambda row: row["ready"],
-            ">IN FLIGHT": lambda row: row["inFlight"],
-            ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "red" if _abandoned(row) else ""),
-            ">OLDEST": lambda row: duration(row["oldestAgeSeconds"]),
-            ">IN/S": lambda row: rate(row["inRate"]),
-            ">OUT/S": lambda row: rate(row["outRate"]),
-            ">DEAD": lambda row: Cell(shown(row["dead"]), "red" if row["dead"] else ""),
-            "NOTE": lambda row: Cell(_of_queue(row, at_work), "red"),
-        },
-    )
+    columns: Columns = {
+        "TOPIC": "topic",
+        "QUEUE": "queue",
+        "KIND": "kind",
+        ">READY": "ready",
+        ">IN FLIGHT": "inFlight",
+        ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "red" if _abandoned(row) else ""),
+        ">OLDEST": lambda row: duration(row["oldestAgeSeconds"]),
+        ">IN/S": lambda row: rate(row["inRate"]),
+        ">OUT/S": lambda row: rate(row["outRate"]),
+        ">DEAD": lambda row: Cell(shown(row["dead"]), "red" if row["dead"] else ""),
+        "NOTE": lambda row: Cell(_of_queue(row, at_work), "red"),
+    }
+    return table(body, "no queues: no service has declared one yet", columns)
 
 
 def _of_queue(queue: dict[str, Any], at_work: Collection[str]) -> str:
-    """`at_work`: topics whose instances consume."""
+    """The note of a queue. `at_work`: the topics that have consumers."""
     if failures := queue.get("failures"):
         return f"wait for another attempt: the last one failed with {clean(', '.join(failures))}"
     left = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in at_work
@@ -159,21 +145,17 @@ def _of_queue(queue: dict[str, Any], at_work: Collection[str]) -> str:
 
 
 def accepted(body: dict[str, Any]) -> Table:
-    columns = {"ID": lambda row: row["id"], "STATUS": lambda row: row["status"], "TOPIC": lambda row: row["topic"]}
-    return table([body], "", columns)
+    return table([body], "", {"ID": "id", "STATUS": "status", "TOPIC": "topic"})
 
 
 def published(body: dict[str, Any] | list[dict[str, Any]]) -> Table:
-    return table(
-        body if isinstance(body, list) else [body],
-        "no events: the batch is empty",
-        {
-            "ID": lambda row: row["id"],
-            "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
-            "TOPIC": lambda row: row["topic"],
-            "DETAIL": lambda row: "nobody subscribes to it" if row.get("subscribers") == 0 else row.get("detail", ""),
-        },
-    )
+    columns: Columns = {
+        "ID": "id",
+        "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
+        "TOPIC": "topic",
+        "DETAIL": lambda row: "nobody subscribes to it" if row.get("subscribers") == 0 else row.get("detail", ""),
+    }
+    return table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
 
 _OF_POLICY = ("service", "weights")
@@ -195,7 +177,7 @@ def paused_for(pause: dict[str, Any], now: datetime | None = None) -> str:
 
 
 def note(instance: dict[str, Any], now: datetime) -> str:
-    """Why it takes no messages, or the fault that it reports in its metadata."""
+    """Why the instance takes no messages, or the fault in its metadata."""
     if pause := instance.get("pause"):
         return _paused(pause, now)
     if fault := instance.get("fault"):
@@ -219,12 +201,12 @@ _CONTROL_IN_TEXT = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-
 
 
 def clean_text(text: str) -> str:
-    """The same for text with several lines."""
+    """Like `clean`, but keeps newlines and tabs."""
     return _CONTROL_IN_TEXT.sub("?", text)
 
 
 def clock_time(stamp: str | None) -> str:
-    """Of this machine's zone, with the date only where it is not today's."""
+    """Local time, with the date unless it is today."""
     if stamp is None:
         return UNKNOWN
     at = datetime.fromisoformat(stamp).astimezone()
@@ -237,13 +219,13 @@ def took(seconds: float) -> str:
 
 
 def _abandoned(queue: dict[str, Any]) -> bool:
-    """Whether messages wait that no instance takes. Dead letters wait for people."""
+    """Whether the queue has messages but no consumer. That is normal for dead letters and delays."""
     return queue["consumers"] == 0 and bool(queue["ready"]) and queue["kind"] not in ("dead", "lost", "delay")
 
 
 def _states(states: dict[str, int]) -> Cell:
     text = ", ".join(f"{count} {state}" for state, count in states.items()) or UNKNOWN
-    style = next(iter({STATE_STYLES.get(state, "") for state in states}), "") if len(states) == 1 else ""
+    style = STATE_STYLES.get(next(iter(states)), "") if len(states) == 1 else ""
     return Cell(text, style)
 
 
@@ -264,7 +246,7 @@ def _age(stamp: str, now: datetime) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """Two figures at most: 1.3s, 42s, 5m10s, 3h05m."""
+    """At most two units: 1.3s, 42s, 5m10s, 3h05m."""
     if seconds is None:
         return UNKNOWN
     if seconds < 10:

@@ -7,12 +7,10 @@ for an event. The service's own major version in the names of its queues does no
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from meshq.contracts.reading import BadDocument, ContractReader, listed
+from meshq.contracts.reading import BadDocument, ContractReader, Node, listed
 from meshq.contracts.schemas import ContractChange, Direction, differences
 from meshq.core.names import BadName, parse_version, topic
 
-Node = Mapping[str, Any]
-_NONE: Node = {}
 _WAYS = {"receive": (Direction.REQUEST, Direction.RESPONSE), "send": (Direction.RESPONSE, Direction.REQUEST)}
 
 
@@ -29,18 +27,16 @@ class _Message(NamedTuple):
         return self.action, self.channel, self.title
 
 
-def compare(old: ContractReader, new: ContractReader) -> list[ContractChange]:
+def compare(old: ContractReader, new: ContractReader) -> Iterator[ContractChange]:
     left = list(_messages(new))
-    found = []
     for was in _messages(old):
         now = _match(was, left)
         if now is None:
-            found.append(ContractChange(was.title, "is gone", True))
+            yield ContractChange(was.title, "is gone", True)
         else:
             left.remove(now)
-            found += _told(old, was, new, now)
-    found += [ContractChange(each.title, "is new", False) for each in left]
-    return list(dict.fromkeys(found))
+            yield from _told(old, was, new, now)
+    yield from (ContractChange(each.title, "is new", False) for each in left)
 
 
 def _match(was: _Message, those: list[_Message]) -> _Message | None:
@@ -51,8 +47,7 @@ def _match(was: _Message, those: list[_Message]) -> _Message | None:
 
 def _told(old: ContractReader, was: _Message, new: ContractReader, now: _Message) -> Iterator[ContractChange]:
     way, back = _WAYS[was.action]
-    for part in ("payload", "headers"):
-        name = "request" if part == "payload" else part
+    for part, name in (("payload", "request"), ("headers", "headers")):
         yield from differences(f"{was.title} {name}", way, old, _schema(was.node, part), new, _schema(now.node, part))
     replies = {_title(each): each for each in now.replies}
     for reply in was.replies:
@@ -66,7 +61,7 @@ def _told(old: ContractReader, was: _Message, new: ContractReader, now: _Message
 
 def _messages(of: ContractReader) -> Iterator[_Message]:
     own = _own_topic(of)
-    operations = of.followed(of.document.get("operations", _NONE), "operations")
+    operations = of.map_at(of.document, "operations")
     for name, node in operations.items():
         operation = of.followed(node, name)
         action = operation.get("action")
@@ -76,17 +71,16 @@ def _messages(of: ContractReader) -> Iterator[_Message]:
         address = str(channel.get("address"))
         if own and f".{own}." in f".{address}.":
             address = address.replace(own, own.rpartition(".v")[0])
-        reply = of.followed(operation.get("reply", _NONE), f"the reply of {name}")
-        replies = tuple(_of_operation(of, reply, _NONE))
-        for message in _of_operation(of, operation, channel):
+        reply = of.map_at(operation, "reply", f"the reply of {name}")
+        replies = tuple(_of_operation(of, reply))
+        for message in _of_operation(of, operation):
             yield _Message(name, action, address, _title(message), message, replies)
 
 
-def _of_operation(of: ContractReader, node: Node, channel: Node) -> Iterator[Node]:
-    """The messages that the operation names, or all of its channel."""
-    if not channel and "channel" in node:
-        channel = of.followed(node["channel"], "a channel")
-    those = of.followed(channel.get("messages", _NONE), "the messages of a channel").values()
+def _of_operation(of: ContractReader, node: Node) -> Iterator[Node]:
+    """The messages that the operation names, or else all messages of its channel."""
+    channel = of.map_at(node, "channel", "a channel")
+    those = of.map_at(channel, "messages", "the messages of a channel").values()
     for each in listed(node, "messages") if "messages" in node else those:
         yield of.followed(each, "a message")
 
@@ -103,8 +97,8 @@ def _schema(message: Node, part: str) -> Any:
 
 
 def _own_topic(of: ContractReader) -> str:
-    """`orders.v2`; "" if title and version do not say so."""
-    info = of.followed(of.document.get("info", _NONE), "info")
+    """The service's topic, such as `orders.v2`; "" if title and version do not form one."""
+    info = of.map_at(of.document, "info")
     try:
         return topic(str(info.get("title", "")), parse_version(str(info.get("version", ""))).major)
     except BadName:

@@ -8,14 +8,13 @@ from meshq.contracts.reading import BadDocument, ContractReader
 from meshq.contracts.schemas import ContractChange
 from meshq.core.names import BadName, parse_version
 
-__all__ = ["KINDS", "BadDocument", "ContractChange", "compare", "is_new_major", "kind_of", "version_of"]
+__all__ = ["BadDocument", "ContractChange", "compare", "is_new_major", "kind_of", "version_of"]
 
-_COMPARE = {"openapi": (openapi.compare, "3."), "asyncapi": (asyncapi.compare, "3.")}
-KINDS = tuple(_COMPARE)
+_COMPARE = {"openapi": openapi.compare, "asyncapi": asyncapi.compare}
 
 
 def compare(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[ContractChange]:
-    """What is different, in the order of the old document; what only adds too, as not breaking.
+    """The changes, each once, in the order of the old document. Compatible changes are included.
 
     Raises:
         BadDocument: one is no such document, or they are not of one kind.
@@ -30,21 +29,20 @@ def compare(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[ContractChan
     kinds = [kind_of(each) for each in (old, new)]
     if kinds[0] != kinds[1]:
         raise BadDocument(f"one document is of {kinds[0]} and the other of {kinds[1]}: they cannot be compared")
-    compared, _ = _COMPARE[kinds[0]]
     try:
-        return compared(ContractReader(old), ContractReader(new))
+        return list(dict.fromkeys(_COMPARE[kinds[0]](ContractReader(old), ContractReader(new))))
     except RecursionError:
         raise BadDocument("a schema is nested too deep") from None
 
 
 def kind_of(document: Mapping[str, Any]) -> str:
-    """`openapi` or `asyncapi`. Raises BadDocument for another one."""
-    for kind, (_, version) in _COMPARE.items():
+    """`openapi` or `asyncapi`. Raises BadDocument for any other kind, and for a version other than 3.x."""
+    for kind in _COMPARE:
         if kind in document:
-            if not str(document[kind]).startswith(version):
-                raise BadDocument(f"{kind} {document[kind]} is not supported: use {version}x")
+            if not str(document[kind]).startswith("3."):
+                raise BadDocument(f"{kind} {document[kind]} is not supported: use 3.x")
             return kind
-    raise BadDocument(f"the document has neither {' nor '.join(KINDS)} at its top")
+    raise BadDocument(f"the document has neither {' nor '.join(_COMPARE)} at its top")
 
 
 def version_of(document: Mapping[str, Any]) -> str:
@@ -54,7 +52,7 @@ def version_of(document: Mapping[str, Any]) -> str:
 
 
 def is_new_major(old: str, new: str) -> bool:
-    """Whether `new` is a higher major version than `old`, so that it may break.
+    """Whether `new` is a higher major version than `old`, and so may break callers.
 
     >>> is_new_major("1.9.0", "2.0.0"), is_new_major("2.0.0", "2.1.0")
     (True, False)

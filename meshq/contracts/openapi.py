@@ -1,17 +1,14 @@
-"""Compares two OpenAPI documents, operation by operation, without security and the header fields of responses."""
+"""Compares two OpenAPI documents, operation by operation. Security and response headers are ignored."""
 
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from meshq.contracts.reading import ContractReader, listed
+from meshq.contracts.reading import ContractReader, Node, listed
 from meshq.contracts.schemas import ContractChange, Direction, differences
 
 _METHODS = ("get", "put", "post", "delete", "options", "head", "patch", "trace")
 _PLACE = re.compile(r"\{[^{}]*\}")
-
-Node = Mapping[str, Any]
-_NONE: Node = {}
 
 
 class _Operation(NamedTuple):
@@ -20,25 +17,23 @@ class _Operation(NamedTuple):
     path: str
     node: Node
     shared: Node
-    """The node of the path, whose parameters hold for this operation too."""
+    """The path item, whose parameters apply to this operation too."""
 
 
-def compare(old: ContractReader, new: ContractReader) -> list[ContractChange]:
+def compare(old: ContractReader, new: ContractReader) -> Iterator[ContractChange]:
     before, after = _operations(old), _operations(new)
-    found: list[ContractChange] = []
     for key, operation in before.items():
         if key in after:
-            found += _Pair(old, operation, new, after[key]).told()
+            yield from _Pair(old, operation, new, after[key]).told()
         else:
-            found.append(ContractChange(operation.label, "is gone", True))
-    found += [ContractChange(after[key].label, "is new", False) for key in after if key not in before]
-    return list(dict.fromkeys(found))
+            yield ContractChange(operation.label, "is gone", True)
+    yield from (ContractChange(after[key].label, "is new", False) for key in after if key not in before)
 
 
 def _operations(of: ContractReader) -> dict[tuple[str, str], _Operation]:
-    """By method and path. The names of places in a path do not count."""
+    """Keyed by method and path, without the names of path parameters."""
     found = {}
-    for path, item in _map(of, of.document, "paths").items():
+    for path, item in of.map_at(of.document, "paths").items():
         shared = of.followed(item, path)
         for method in _METHODS:
             if method in shared:
@@ -86,10 +81,8 @@ class _Pair:
 
     def _body(self) -> Iterator[ContractChange]:
         place = f"{self._label} request"
-        before, after = (
-            _map(self._old, self._before.node, "requestBody"),
-            _map(self._new, self._after.node, "requestBody"),
-        )
+        before = self._old.map_at(self._before.node, "requestBody")
+        after = self._new.map_at(self._after.node, "requestBody")
         required, required_now = before.get("required") is True, after.get("required") is True
         if required_now and not required:
             yield ContractChange(place, "is required now" if before else "is a body now, and required", True)
@@ -111,22 +104,18 @@ class _Pair:
                 yield ContractChange(place, "is gone", _is_success(status))
             else:
                 yield from self._contents(place, Direction.RESPONSE, was, now)
+        had_body = any(was.get("content") for status, was in before.items() if _is_success(status))
         for status, now in after.items():
-            if status not in before:
-                yield self._new_status(status, now, before)
+            if had_body and _is_success(status) and _of_status(before, status) is None and not now.get("content"):
+                yield ContractChange(self._response(status), "is new and has no body, but every success had one", True)
+            elif status not in before:
+                yield ContractChange(self._response(status), "is new", False)
 
     def _response(self, status: str) -> str:
         return f"{self._label} response" if status == "200" else f"{self._label} response {status}"
 
-    def _new_status(self, status: str, now: Node, before: Mapping[str, Node]) -> ContractChange:
-        place = self._response(status)
-        always = any(was.get("content") for known, was in before.items() if _is_success(known))
-        if always and _is_success(status) and _of_status(before, status) is None and not now.get("content"):
-            return ContractChange(place, "is new, and has no body, where one always came", True)
-        return ContractChange(place, "is new", False)
-
     def _contents(self, place: str, way: Direction, before: Node, after: Node) -> Iterator[ContractChange]:
-        old, new = _map(self._old, before, "content"), _map(self._new, after, "content")
+        old, new = self._old.map_at(before, "content"), self._new.map_at(after, "content")
         for media, was in old.items():
             now = _of_media(new, media)
             if now is not None:
@@ -143,8 +132,8 @@ class _Pair:
 
 
 def _parameters(of: ContractReader, operation: _Operation) -> dict[tuple[str, str], Node]:
-    """By place and name. A parameter in the path has its number there instead of its name; names of fields are in lower
-    case."""
+    """Keyed by location and name. A path parameter is keyed by its position instead, and header names are
+    lower-cased."""
     places = [each[1:-1] for each in _PLACE.findall(operation.path)]
     found: dict[tuple[str, str], Node] = {}
     for node in (*listed(operation.shared, "parameters"), *listed(operation.node, "parameters")):
@@ -159,19 +148,19 @@ def _parameters(of: ContractReader, operation: _Operation) -> dict[tuple[str, st
 
 
 def _with_schema(of: ContractReader, parameter: Node) -> Node:
-    """The parameter itself, or its content if it has one."""
-    for media, node in _map(of, parameter, "content").items():
+    """The node that holds the schema: the parameter's `content`, if it has one, or else the parameter."""
+    for media, node in of.map_at(parameter, "content").items():
         return of.followed(node, media)
     return parameter
 
 
 def _responses(of: ContractReader, operation: _Operation) -> dict[str, Node]:
-    responses = _map(of, operation.node, "responses")
+    responses = of.map_at(operation.node, "responses")
     return {str(status): of.followed(node, f"{operation.label} {status}") for status, node in responses.items()}
 
 
 def _of_status(responses: Mapping[str, Node], status: str) -> Node | None:
-    """The response for the status or its class. For an error also the default."""
+    """The response for the status or its class (4XX). An error status falls back to `default`."""
     names = [status, f"{status[:1]}XX"] + ([] if _is_success(status) else ["default"])
     return next((responses[name] for name in names if name in responses), None)
 
@@ -181,11 +170,7 @@ def _is_success(status: str) -> bool:
 
 
 def _of_media(content: Node, media: str) -> Any:
-    """For the media type, or for a wider one."""
+    """The content for this media type, or for a wildcard that covers it."""
     plain = media.partition(";")[0]
     wider = (media, plain, f"{plain.partition('/')[0]}/*", "*/*")
     return next((content[each] for each in wider if each in content), None)
-
-
-def _map(of: ContractReader, node: Node, key: str) -> Node:
-    return of.followed(node[key], key) if key in node else _NONE

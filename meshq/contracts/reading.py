@@ -1,18 +1,20 @@
-"""Reads contract documents: follows references, and makes the list of variants that each schema allows.
+"""Reads contract documents: follows references, and expands each schema into its variants.
 
-A variant is a JSON Schema with one type at most, and without $ref, allOf, anyOf, oneOf, const and nullable: `{"type":
-["integer", "null"]}` has two, and so has `anyOf` of two models; `allOf` is merged into one. A value fits a schema if it
-fits one of its variants."""
+A variant is a JSON Schema with one type at most, and without $ref, allOf, anyOf, oneOf, const and nullable:
+`{"type": ["integer", "null"]}` has two, and so has `anyOf` of two models; `allOf` is merged into one. A value fits a
+schema if it fits one of its variants.
+"""
 
 from collections.abc import Iterator, Mapping
 from itertools import product
 from typing import Any
 from urllib.parse import unquote
 
+Node = Mapping[str, Any]
 Variant = Mapping[str, Any]
 
 MAX_VARIANTS = 1000
-"""Of one schema, because combinations of combinations grow without end."""
+"""Per schema, because nested combinations grow exponentially."""
 
 _ANNOTATIONS = frozenset(
     {"description", "default", "deprecated", "example", "examples", "readOnly", "writeOnly", "$comment"}
@@ -28,6 +30,7 @@ _SHAPES = {
     "enum": list,
     "prefixItems": list,
 } | dict.fromkeys(_BOUNDS, int | float)
+_TYPES = {"null": type(None), "boolean": bool, "integer": int, "number": float, "string": str, "array": list}
 _OF_OBJECTS = ("properties", "required", "additionalProperties", "patternProperties", "minProperties", "maxProperties")
 _OF_ARRAYS = ("items", "prefixItems", "minItems", "maxItems", "uniqueItems")
 
@@ -39,11 +42,11 @@ class BadDocument(ValueError):
 class ContractReader:
     def __init__(self, document: Mapping[str, Any]) -> None:
         self.document = document
-        self._variants: dict[int, tuple[Any, tuple[Variant, ...]]] = {}
-        """By the identity of the schema, which is kept here so that no other object gets the same."""
-        self._by_reference: dict[str, tuple[Variant, ...]] = {}
+        self._variants: dict[int | str, tuple[Any, tuple[Variant, ...]]] = {}
+        """Keyed by the schema's id(), or by its reference if it has nothing else. The value keeps the schema alive, so
+        that its id is not reused."""
         self._together: dict[frozenset[int], Variant] = {}
-        """By the identities of the parts."""
+        """Keyed by the id() of each part."""
 
     def followed(self, node: Any, what: str) -> Mapping[str, Any]:
         """Follows references until a map is found. Raises BadDocument."""
@@ -55,23 +58,17 @@ class ContractReader:
             node = self._target(node["$ref"])
         raise BadDocument(f"{what}: the reference {node['$ref']} leads to itself")
 
-    def variants(self, schema: Any) -> tuple[Variant, ...]:
-        """None if nothing fits the schema. The same schema has the same objects as variants each time."""
-        known = self._variants.get(id(schema))
-        if known is None:
-            if isinstance(schema, Mapping) and schema.keys() == {"$ref"}:
-                found = self._referred(schema)
-            else:
-                found = tuple(self._of(schema, ()))
-            known = self._variants[id(schema)] = (schema, found)
-        return known[1]
+    def map_at(self, node: Node, key: str, what: str = "") -> Node:
+        """The map under `key`, or an empty one. `what` names it in errors, instead of `key`."""
+        return self.followed(node.get(key, {}), what or key)
 
-    def _referred(self, schema: Mapping[str, Any]) -> tuple[Variant, ...]:
-        """For a schema that is only a reference. All references to one target have the same objects as variants."""
-        reference = str(schema["$ref"])
-        if reference not in self._by_reference:
-            self._by_reference[reference] = tuple(self._of(schema, ()))
-        return self._by_reference[reference]
+    def variants(self, schema: Any) -> tuple[Variant, ...]:
+        """Empty if no value fits the schema. The same schema always gives the same variant objects, and so do all plain
+        references to one target."""
+        key = str(schema["$ref"]) if isinstance(schema, Mapping) and schema.keys() == {"$ref"} else id(schema)
+        if key not in self._variants:
+            self._variants[key] = (schema, tuple(self._of(schema, ())))
+        return self._variants[key][1]
 
     def _target(self, reference: Any) -> Any:
         if not isinstance(reference, str) or not reference.startswith("#"):
@@ -148,8 +145,8 @@ class ContractReader:
         return other
 
     def _all(self, *schemas: Any) -> Any:
-        """One schema for several. It is the same object each time, because models that refer to each other would
-        otherwise bring new ones without end."""
+        """The `allOf` of these schemas. The same parts give the same object; otherwise mutually recursive models would
+        produce new schemas without end."""
         parts: list[Any] = []
         for schema in schemas:
             alone = isinstance(schema, Mapping) and schema.keys() == {"allOf"}
@@ -159,7 +156,7 @@ class ContractReader:
 
 
 def kind(variant: Variant) -> str | None:
-    """The type that is said or meant; None for any."""
+    """The declared or implied type; None for any type."""
     if "type" in variant:
         return str(variant["type"])
     if any(key in variant for key in _OF_OBJECTS):
@@ -189,13 +186,10 @@ def _single(schema: dict[str, Any], nullable: bool) -> Iterator[Variant]:
     if said is None and values is None:
         yield schema
         return
-    types = (
-        [said]
-        if isinstance(said, str)
-        else list(said)
-        if said is not None
-        else list(dict.fromkeys(map(_type_of, values)))
-    )
+    if said is None:
+        types = list(dict.fromkeys(map(_type_of, values)))
+    else:
+        types = [said] if isinstance(said, str) else list(said)
     if nullable and "null" not in types:
         types.append("null")
     for each in types:
@@ -209,12 +203,7 @@ def _single(schema: dict[str, Any], nullable: bool) -> Iterator[Variant]:
 
 
 def _type_of(value: Any) -> str:
-    for name, types in (
-        ("null", type(None)), ("boolean", bool), ("integer", int), ("number", float), ("string", str), ("array", list),
-    ):  # fmt: skip
-        if isinstance(value, types):
-            return name
-    return "object"
+    return next((name for name, types in _TYPES.items() if isinstance(value, types)), "object")
 
 
 def _is_of(value: Any, wanted: str) -> bool:

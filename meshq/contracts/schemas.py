@@ -34,20 +34,20 @@ AS_THEY_ARE = (
     "propertyNames",
     "patternProperties",
 )
-"""Constraints that are not compared: a difference breaks, unless only the writer has the constraint."""
+"""Constraints that are compared only for equality: a difference breaks, unless only the writer has the constraint."""
 _LOWER = ("minLength", "minItems", "minProperties")
 _UPPER = ("maxLength", "maxItems", "maxProperties")
 
 
 class Limit(NamedTuple):
-    """Of two limits, the greater one lets less through."""
+    """A bound, signed so that the greater of two limits is the stricter."""
 
     at: float
     exclusive: bool = False
 
 
 def limits(writer: Variant, reader: Variant) -> Iterator[tuple[str, Limit | None, Limit | None]]:
-    """For each limit its name, the writer's and the reader's."""
+    """Yields the name of each limit, with the writer's value and the reader's."""
     yield "minimum", _edge(writer, "minimum", "exclusiveMinimum", 1), _edge(reader, "minimum", "exclusiveMinimum", 1)
     yield "maximum", _edge(writer, "maximum", "exclusiveMaximum", -1), _edge(reader, "maximum", "exclusiveMaximum", -1)
     for name in _LOWER:  # 0 is no limit
@@ -95,10 +95,6 @@ def _constraint(name: str, variant: Variant) -> str | None:
     return None if name not in variant else shown([variant[name]])[:200]
 
 
-_ABSENT: dict[str, Any] = {}
-"""For a schema that says nothing: everything fits."""
-
-
 @dataclass(frozen=True, slots=True)
 class ContractChange:
     place: str
@@ -114,7 +110,7 @@ class Direction(Enum):
 
 
 class Inner(NamedTuple):
-    """Two inner schemas that must fit, so that the schemas around them fit."""
+    """Two nested schemas that must fit for the enclosing schemas to fit."""
 
     place: str
     writer: Any
@@ -134,42 +130,43 @@ class Judge:
     """Compares a writer's and a reader's variant, in one direction."""
 
     def __init__(self, way: Direction) -> None:
-        self._way = way
+        self._request = way is Direction.REQUEST
 
     def own(self, place: str, writer: Variant, reader: Variant) -> Iterator[ContractChange]:
         """The differences of two variants, without their inner schemas."""
         written, read = kind(writer), kind(reader)
         if written != read:  # the reader takes more
             wider = read or "anything"
-            sentence = f"takes {wider} now" if self._way is Direction.REQUEST else f"is {written} now, was {wider}"
+            sentence = f"takes {wider} now" if self._request else f"is {written} now, was {wider}"
             yield ContractChange(place, sentence, False)
         yield from self._values(place, writer, reader)
         yield from self._bounds(place, writer, reader)
         if read == "object":
             yield from self._fields(place, writer, reader)
 
+    def breaks(self, writer: Variant, reader: Variant) -> bool:
+        return any(each.breaking for each in self.own("", writer, reader))
+
     def _values(self, place: str, writer: Variant, reader: Variant) -> Iterator[ContractChange]:
         written, read = writer.get("enum"), reader.get("enum")
-        request = self._way is Direction.REQUEST
         if read is None:
             if written is not None:
-                yield ContractChange(
-                    place, "takes any value now" if request else f"is one of {shown(written)} now", False
-                )
+                sentence = "takes any value now" if self._request else f"is one of {shown(written)} now"
+                yield ContractChange(place, sentence, False)
             return
         if written is None:
-            yield ContractChange(place, f"takes only {shown(read)} now" if request else "may be any value now", True)
+            sentence = f"takes only {shown(read)} now" if self._request else "may be any value now"
+            yield ContractChange(place, sentence, True)
             return
         if further := [each for each in written if each not in read]:
-            sentence = f"no longer takes {shown(further)}" if request else f"may be {shown(further)} now"
-            yield ContractChange(place, sentence, request)
+            sentence = f"no longer takes {shown(further)}" if self._request else f"may be {shown(further)} now"
+            yield ContractChange(place, sentence, self._request)
         if fewer := [each for each in read if each not in written]:
-            yield ContractChange(
-                place, f"takes {shown(fewer)} too" if request else f"is no longer {shown(fewer)}", False
-            )
+            sentence = f"takes {shown(fewer)} too" if self._request else f"is no longer {shown(fewer)}"
+            yield ContractChange(place, sentence, False)
 
     def _bounds(self, place: str, writer: Variant, reader: Variant) -> Iterator[ContractChange]:
-        old, new = (writer, reader) if self._way is Direction.REQUEST else (reader, writer)
+        old, new = (writer, reader) if self._request else (reader, writer)
         for name, narrow, wide in limits(writer, reader):
             if narrow != wide:
                 tighter = wide is not None and (narrow is None or narrow < wide)
@@ -179,9 +176,9 @@ class Judge:
                 yield ContractChange(place, changed(name, old, new), bool(reader.get(name)))
 
     def _fields(self, place: str, writer: Variant, reader: Variant) -> Iterator[ContractChange]:
-        tell = self._field_of_request if self._way is Direction.REQUEST else self._field_of_response
+        tell = self._field_of_request if self._request else self._field_of_response
         needed, sure = reader.get("required", ()), writer.get("required", ())
-        written, read = writer.get("properties", _ABSENT), reader.get("properties", _ABSENT)
+        written, read = writer.get("properties", {}), reader.get("properties", {})
         for name in dict.fromkeys((*read, *needed, *written)):
             known = _Field(name in written, name in sure, name in read, name in needed)
             yield from tell(f"{place}.{name}", known, reader.get("additionalProperties", True))
@@ -207,27 +204,26 @@ class Judge:
         elif field.sure and not field.needed and field.read:
             yield ContractChange(place, "is always there now", False)
         elif not field.read and further is False:
-            yield ContractChange(place, "is a new field, where none was to come besides those named", True)
+            yield ContractChange(place, "is a new field, but the old schema allowed no others", True)
         elif not field.read and further is True:
             yield ContractChange(place, "is a new field", False)
 
     def _further(self, place: str, writer: Variant, reader: Variant) -> Iterator[ContractChange]:
         writes, reads = self._further_fields(writer), reader.get("additionalProperties", True)
-        request = self._way is Direction.REQUEST
         if reads is False and writes is not False:
             refused = "refuses fields that it does not name now"
-            yield ContractChange(place, refused if request else "may have fields that are not named now", True)
-        elif request and writes is False and reads is not False:
+            yield ContractChange(place, refused if self._request else "may have fields that are not named now", True)
+        elif self._request and writes is False and reads is not False:
             yield ContractChange(place, "takes fields that it does not name now", False)
 
     def untaken(self, place: str, writer: Variant, reads: Sequence[Variant]) -> ContractChange:
         others = " or ".join(dict.fromkeys(map(_named, reads))) or "nothing"
-        if self._way is Direction.REQUEST:
+        if self._request:
             return ContractChange(place, f"takes {others} now, no longer {_named(writer)}", True)
         return ContractChange(place, f"may be {_named(writer)} now, which was {others}", True)
 
     def unused(self, place: str, reader: Variant) -> ContractChange:
-        said = f"takes {_named(reader)} too" if self._way is Direction.REQUEST else f"is no longer {_named(reader)}"
+        said = f"takes {_named(reader)} too" if self._request else f"is no longer {_named(reader)}"
         return ContractChange(place, said, False)
 
     def inner(self, place: str, writer: Variant, reader: Variant) -> Iterator[Inner]:
@@ -240,11 +236,11 @@ class Judge:
             yield Inner(f"{place}[]", writer.get("items", True), reader.get("items", True))
 
     def _inner_fields(self, place: str, writer: Variant, reader: Variant) -> Iterator[Inner]:
-        written, read = writer.get("properties", _ABSENT), reader.get("properties", _ABSENT)
+        written, read = writer.get("properties", {}), reader.get("properties", {})
         further, rest = self._further_fields(writer), reader.get("additionalProperties", True)
         for name in dict.fromkeys((*written, *read)):
             inner = Inner(f"{place}.{name}", written.get(name, further), read.get(name, rest))
-            # Fields without a name are reported once, below.
+            # Additional properties are compared once, below.
             if (name in written or not isinstance(further, bool)) and (name in read or not isinstance(rest, bool)):
                 yield inner
         if further is not False and not isinstance(rest, bool):
@@ -253,20 +249,19 @@ class Judge:
     def _further_fields(self, writer: Variant) -> Any:
         """The schema of fields that the writer does not name. A response that names fields has no others, unless it
         says so."""
-        closed = self._way is Direction.RESPONSE and "properties" in writer
+        closed = not self._request and "properties" in writer
         return writer.get("additionalProperties", not closed)
 
 
 def candidates(writer: Variant, writes: Sequence[Variant], reads: Sequence[Variant]) -> list[Variant]:
-    """The reader's variants that could take the writer's by type, and in a union of objects by tag; the likeliest
-    first."""
+    """The reader's variants that match the writer's by type, and in a union of objects by tag; the likeliest first."""
     union = any(sum(kind(each) == "object" for each in side) > 1 for side in (writes, reads))
     found = [each for each in reads if _takes_type(writer, each) and not (union and _tags_differ(writer, each))]
     return sorted(found, key=lambda each: _distance(writer, each))
 
 
 def _distance(one: Variant, other: Variant) -> tuple[bool, bool, int]:
-    names = one.get("properties", _ABSENT).keys() ^ other.get("properties", _ABSENT).keys()
+    names = one.get("properties", {}).keys() ^ other.get("properties", {}).keys()
     return kind(one) != kind(other), one.get("title") != other.get("title"), len(names)
 
 
@@ -283,7 +278,7 @@ def _tags_differ(one: Variant, other: Variant) -> bool:
 
 def _tags(variant: Variant) -> dict[str, Any]:
     found = {}
-    for name, schema in variant.get("properties", _ABSENT).items():
+    for name, schema in variant.get("properties", {}).items():
         if isinstance(schema, dict):
             values = [schema["const"]] if "const" in schema else schema.get("enum", [])
             if len(values) == 1:
@@ -302,8 +297,8 @@ def _named(variant: Variant) -> str:
 
 
 MAX_PAIRS = 50_000
-"""Pairs of schemas that are compared for one body. Documents with more are refused, because `allOf` can refer to itself
-without end."""
+"""The most pairs of schemas compared for one body. Documents with more are refused, because `allOf` can recurse without
+end."""
 
 _Key = tuple[int, int]
 
@@ -311,7 +306,7 @@ _Key = tuple[int, int]
 def differences(
     place: str, way: Direction, old: ContractReader, old_schema: Any, new: ContractReader, new_schema: Any
 ) -> list[ContractChange]:
-    """In the order of the document. Raises BadDocument."""
+    """The changes from the old schema to the new one, in document order. Raises BadDocument."""
     if way is Direction.REQUEST:
         return _Comparison(way, old, new).told(place, old_schema, new_schema)
     return _Comparison(way, new, old).told(place, new_schema, old_schema)
@@ -364,12 +359,10 @@ class _Comparison:
         """The likeliest variant that fits and is not matched yet; or else the likeliest that fits; or the likeliest."""
         if len(found) == 1:
             return found[0]
-        fitting = [each for each in found if self._fits(writer, each)]
+        fitting = [each for each in found if not self._judge.breaks(writer, each) and self._fits_inside(writer, each)]
         return next((each for each in fitting if not _is_among(each, matched)), (fitting or found)[0])
 
-    def _fits(self, writer: Variant, reader: Variant) -> bool:
-        if any(each.breaking for each in self._judge.own("", writer, reader)):
-            return False
+    def _fits_inside(self, writer: Variant, reader: Variant) -> bool:
         inner = list(self._judge.inner("", writer, reader))
         self._settle(inner)
         return not any(self._key(each) in self._refuted for each in inner)
@@ -395,13 +388,13 @@ class _Comparison:
         self._proved.update(ways.keys() - self._refuted)
 
     def _ways(self, pair: Inner) -> list[list[list[Inner]]]:
-        """For each variant of the writer, and each of the reader that may take it: the inner pairs that must fit."""
+        """For each variant of the writer, and each of the reader's candidates for it: the inner pairs that must fit."""
         writes, reads = self._writer.variants(pair.writer), self._reader.variants(pair.reader)
         return [
             [
                 list(self._judge.inner("", variant, each))
                 for each in candidates(variant, writes, reads)
-                if not any(found.breaking for found in self._judge.own("", variant, each))
+                if not self._judge.breaks(variant, each)
             ]
             for variant in writes
         ]

@@ -1,4 +1,4 @@
-"""The control API on port 3590: what the command line and the dashboard ask."""
+"""The control API on port 3590, which serves the command line and the dashboard."""
 
 from meshq.core.names import OPERATOR
 

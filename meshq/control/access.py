@@ -2,13 +2,12 @@
 
 On loopback every program of this machine may do everything, and web pages may do nothing: a request must name localhost
 in its Host, and a change needs the header `Meshq-Api: 1` or is a PUT of JSON or YAML. Where an operators' token
-(MESHQ_API_TOKEN) is set, a change needs that instead.
+(MESHQ_API_TOKEN) is set, a change needs the token instead.
 
 From other machines anybody may read services, instances, routes, queues and the state of the mesh, unless there is a
-readers' token (MESHQ_API_READ_TOKEN): then that one or the operators' is needed, here too. Calls, events, dead letters
-(which hold bodies of messages), taps, the way of a message and every change need the operators' token; without one they
-are refused to everybody.
-Registrations always need the token of their service.
+readers' token (MESHQ_API_READ_TOKEN): then reading needs that token or the operators', on loopback too. Calls, events,
+dead letters (which hold bodies of messages), taps, traces and every change need the operators' token; without one they
+are refused to everybody. Registrations always need the token of their service.
 """
 
 import hmac
@@ -18,16 +17,13 @@ from enum import Enum
 from meshq.control import dashboard, registration
 from meshq.core.call import PATH_PREFIX
 from meshq.core.errors import Code, refuse
-from meshq.core.hosts import Whose, is_address, is_foreign, read_host
-from meshq.core.http import HttpRequest, header
+from meshq.core.hosts import Whose, is_address, is_cross_site, is_foreign, read_host
+from meshq.core.http import READS, HttpRequest, header
 from meshq.core.names import bare_host
-from meshq.core.pages import is_cross_site
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 
-READS = (b"GET", b"HEAD")
-
 FOR_ALL = ("/", "/openapi.json")
-"""Nothing of the mesh is in them; nor in the dashboard's files."""
+"""These paths reveal nothing about the mesh; nor do the dashboard's files."""
 _USED = (PATH_PREFIX, PUBLISH_PREFIX, b"/v1/dead", b"/v1/trace/", b"/v1/tap")
 _CHANGED = (
     b"/v1/dead/",
@@ -42,9 +38,9 @@ _CHANGED = (
 
 class Need(Enum):
     NOTHING = "nothing"
-    READER = "reader"  # to look at the mesh
+    READER = "reader"  # to read the mesh's state
     OPERATOR = "operator"  # to use the mesh in the operators' name
-    MEANT = "meant"  # to change the mesh; a web page cannot have a browser do that
+    MEANT = "meant"  # to change the mesh, by a request that no web page can forge
     SERVICE = "service"  # checked by registration.py
 
 
@@ -64,12 +60,12 @@ def need(request: HttpRequest) -> Need:
 class Access:
     domain: str
     beyond_loopback: bool = False
-    """Whether other machines reach it."""
+    """Whether other machines can reach the API."""
     hosts: frozenset[str] = frozenset()
     """Further names of this machine, besides localhost."""
     operator_token: str = ""
     read_token: str = ""
-    """Enough to look; "": nobody needs one for that."""
+    """The token for reading; with "" everybody may read."""
 
     def check(self, request: HttpRequest) -> None:
         """Raises Refused."""
@@ -85,11 +81,11 @@ class Access:
             raise refuse(Code.DENIED, "send a token in Meshq-Token: MESHQ_API_READ_TOKEN, or the operators'")
 
     def is_operator(self, request: HttpRequest) -> bool:
-        """Anybody, if there is no token."""
+        """True for every request if no operators' token is set."""
         return not self.operator_token or self._shows(request, self.operator_token)
 
     def _check_host(self, request: HttpRequest) -> None:
-        """The Host must name this machine, and no web page from elsewhere may ask, as on a sidecar's port."""
+        """As on a sidecar's port: the Host must name this machine, and pages of other origins are refused."""
         host = (header(request.headers, b"host") or b"localhost").decode("latin-1")
         if not request.target.startswith(b"/") or not self._is_here(host):
             names = ", ".join(["localhost", *sorted(self.hosts)])
@@ -104,11 +100,11 @@ class Access:
     def _is_here(self, host: str) -> bool:
         name = bare_host(host)
         if name is not None and (name in self.hosts or (self.beyond_loopback and is_address(name))):
-            return True  # a page that uses its own name for this machine has that name in Host, never an address
+            return True  # DNS rebinding puts the attacker's name in Host, never an address
         return read_host(host, self.domain) is Whose.LOCAL
 
     def _is_foreign(self, origin: str, asked: str) -> bool:
-        """`asked`: the Host, which names this machine. So a page from there is the dashboard."""
+        """`asked` is the Host, already known to name this machine, so a page from that origin is the dashboard."""
         scheme, _, host = origin.partition("://")
         own = scheme in ("http", "https") and (host == asked.lower() or bare_host(host) in self.hosts)
         return not own and is_foreign(origin, self.domain)
@@ -133,7 +129,7 @@ class Access:
 
 
 def _is_meant(request: HttpRequest) -> bool:
-    """Whether no web page can have a browser send this. For a PUT with such a type the browser asks first, and is
+    """Whether the request is one that no web page can forge. A PUT of JSON or YAML needs a CORS preflight, which is
     refused."""
     kind = (header(request.headers, b"content-type") or b"").partition(b";")[0].strip().lower()
     is_put = request.method == b"PUT" and kind.endswith((b"json", b"yaml"))

@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qs, unquote
 
@@ -22,20 +23,29 @@ from meshq.control import (
     retiring,
     routes,
     subscriptions,
-    trace,
 )
-from meshq.control.access import READS, Access, Need, need
+from meshq.control.access import Access, Need, need
 from meshq.control.dead import api
 from meshq.control.errors import InTheWay, NotThere, Unreachable
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview, wants_stream
+from meshq.control.pictures import asking
 from meshq.control.tokens import Tokens
 from meshq.core import views
 from meshq.core.call import PATH_PREFIX, split_path
-from meshq.core.errors import Code, Problem, Refused, refuse
-from meshq.core.http import HttpRequest, HttpResponse, as_json, conflict, method_not_allowed, no_such_path, problem
+from meshq.core.errors import Code, Problem, Refused, refusing
+from meshq.core.http import (
+    READS,
+    HttpRequest,
+    HttpResponse,
+    as_json,
+    conflict,
+    method_not_allowed,
+    no_such_path,
+    problem,
+)
 from meshq.core.instances import Snapshot, State
-from meshq.core.names import BadName, parse_event
+from meshq.core.names import parse_event
 from meshq.core.policy_parsing import policy_as_json
 from meshq.core.scaling.values import EVERY
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
@@ -45,10 +55,11 @@ from meshq.tasks import Tasks
 logger = logging.getLogger(__name__)
 
 Query = dict[str, str]
+View = Callable[[Query], Awaitable[HttpResponse]]
 
 USUAL_WAIT = 30.0
 FAULTS_KEPT = 1.0
-"""Seconds. An instance reports why it is not ready right after it has changed its state."""
+"""Seconds that reports are cached. An instance reports why it is not ready right after its state changes."""
 OF_INSTANCE = ("service", "id")
 MOST_NOTED = 300
 PATHS = (
@@ -59,7 +70,7 @@ PATHS = (
 
 
 class ControlHandlers:
-    """`about` adds to the answer of `/v1/status`. `tokens` None: no container can register."""
+    """`about` returns further fields for `/v1/status`. Without `tokens` no container can register."""
 
     def __init__(
         self,
@@ -75,7 +86,7 @@ class ControlHandlers:
         self._about = about
         self._tasks = Tasks()
         self._live = LiveOverview(mesh, about, look_every)
-        self._views: dict[str, Callable[[Query], Awaitable[HttpResponse]]] = {
+        self._views: dict[str, View] = {
             "/v1/services": self._services,
             "/v1/instances": self._instances,
             "/v1/routes": self._routes,
@@ -89,7 +100,7 @@ class ControlHandlers:
         }
 
     def look_after(self) -> None:
-        """For a server: look at the mesh also without a request."""
+        """Starts watching the mesh in the background. Only a server needs this."""
         self._mesh.pictures.look_after()
         self._live.look_after()
 
@@ -103,7 +114,7 @@ class ControlHandlers:
     async def _respond(self, exchange: Exchange) -> None:
         task = asyncio.current_task()
         if b"index=" in exchange.request.target and task is not None:
-            exchange.on_hangup(task.cancel)  # a client that is gone waits for no change
+            exchange.on_hangup(task.cancel)  # stop the long poll when the client is gone
         try:
             self._access.check(exchange.request)
             if wants_stream(exchange.request):
@@ -122,7 +133,8 @@ class ControlHandlers:
 
     async def answer(self, request: HttpRequest) -> HttpResponse:
         try:
-            return await self._answer(request)
+            with asking():
+                return await self._answer(request)
         except Refused as refused:
             return refused.problem.as_response()
         except Unreachable as fault:
@@ -133,65 +145,63 @@ class ControlHandlers:
             return conflict(str(reason))
 
     async def _answer(self, request: HttpRequest) -> HttpResponse:
-        target = request.target
+        mesh, target = self._mesh, request.target
         if target.startswith(PATH_PREFIX):
-            return await self._mesh.call(request, *split_path(target))
+            return await mesh.call(request, *split_path(target))
         if target.startswith(PUBLISH_PREFIX):
-            return await self._mesh.publish(request)
+            return await mesh.publish(request)
         path, _, text = target.decode("latin-1").partition("?")
         if dashboard.is_page(path):
             return dashboard.answer(request, path)
         query = {name: values[-1] for name, values in parse_qs(text, keep_blank_values=True).items()}
         if "service" in query:
             routes.checked(query["service"])
-        if api.is_about_dead(path):
-            return await api.answer(self._mesh.dead, request)
-        if path.startswith(trace.PREFIX):
-            return await trace.answer(self._mesh.traces, request, path)
-        if path.startswith(LOGS):
-            return await answer_log(self._mesh, request)
-        if path.startswith(routes.PREFIX):
-            dry_run = bodies.read_flag(query, "dryRun")
-            return await routes.answer(self._mesh.pictures, self._mesh.clock, request, path, dry_run=dry_run)
-        if path.startswith(commands.PREFIX):
-            return await commands.answer(self._mesh.pictures, request, path, query.get("service"))
-        if path.startswith(subscriptions.PREFIX):
-            return await subscriptions.answer(self._mesh.subscriptions, request, path)
-        if path.startswith(retiring.PREFIX):
-            return await retiring.answer(self._mesh.retiring, request, path, query.get("quietFor"))
-        if path == garbage.PATH:
-            return await garbage.answer(self._mesh.retiring, request, force=bodies.read_flag(query, "force"))
         named = registration.named(path)
-        if named is not None and request.method not in READS:
-            return await registration.answer(self._mesh.registration, self._tokens, request, named)
-        return await self._view(request, path, query, named)
-
-    async def _view(
-        self, request: HttpRequest, path: str, query: Query, named: registration.Named | None
-    ) -> HttpResponse:
-        view = self._views.get(path)
-        if path.startswith("/v1/scale/"):
-            view, query = self._scale, {**query, "service": unquote(path.removeprefix("/v1/scale/"))}
-        if view is None and not path.startswith("/v1/services/"):
-            return no_such_path(PATHS)
-        if request.method not in READS:
-            return method_not_allowed(b"GET, HEAD", "read-only")
-        if view is not None:
-            return await view(query)
-        if named is not None:
-            found = commands.find(await self._mesh.pictures.now(), named.id, named.service)
-            return as_json((await self._explained([views.instance(found)]))[0])
-        name = unquote(path.removeprefix("/v1/services/"))
-        return await self._service(name.removesuffix("/instances"), query, only_instances=name.endswith("/instances"))
+        view: View
+        match path.removeprefix("/v1/").split("/", 1):
+            case ["dead", *_]:
+                return await api.answer(mesh.dead, request, mesh.clock.mesh_ms())
+            case ["trace", ident]:
+                return await _answer_trace(mesh, request, unquote(ident))
+            case ["logs", event]:
+                return await _answer_log(mesh, request, unquote(event))
+            case ["routes", service]:
+                dry_run = bodies.read_flag(query, "dryRun")
+                return await routes.answer(mesh.pictures, mesh.clock, request, unquote(service), dry_run=dry_run)
+            case ["instances", below]:
+                return await commands.answer(mesh.pictures, request, below, query.get("service"))
+            case ["subscriptions", below]:
+                return await subscriptions.answer(mesh.subscriptions, request, unquote(below))
+            case ["retire", address]:
+                return await retiring.answer(mesh.retiring, request, unquote(address), query.get("quietFor"))
+            case ["gc"]:
+                return await garbage.answer(mesh.retiring, request, force=bodies.read_flag(query, "force"))
+            case ["services", _] if named is not None and request.method not in READS:
+                return await registration.answer(mesh.pictures, self._tokens, request, named)
+            case ["services", below]:
+                view = partial(self._service, unquote(below)) if named is None else partial(self._instance, named)
+            case ["scale", service]:
+                view, query = self._scale, {**query, "service": unquote(service)}
+            case _ if path in self._views:
+                view = self._views[path]
+            case _:
+                return no_such_path(PATHS)
+        return await view(query) if request.method in READS else method_not_allowed(b"GET, HEAD", "read-only")
 
     async def _services(self, query: Query) -> HttpResponse:
-        return await self._pictured(query, views.services, ("name",))
-
-    async def _service(self, name: str, query: Query, *, only_instances: bool) -> HttpResponse:
         picture = await self._picture(query)
-        found = views.service_alone(picture, name)
+        return views.services_answer(picture, paging.answer(views.services(picture), query, ("name",)))
+
+    async def _service(self, below: str, query: Query) -> HttpResponse:
+        """`below` is `<service>` or `<service>/instances`."""
+        picture, only_instances = await self._picture(query), below.endswith("/instances")
+        found = views.service_alone(picture, below.removesuffix("/instances"))
         instances = await self._explained(found["instances"])
         return views.services_answer(picture, paging.answer(instances, query, OF_INSTANCE) if only_instances else found)
+
+    async def _instance(self, named: registration.Named, _: Query) -> HttpResponse:
+        found = commands.find(await self._mesh.pictures.now(), named.id, named.service)
+        return as_json((await self._explained([views.instance(found)]))[0])
 
     async def _instances(self, query: Query) -> HttpResponse:
         picture = await self._picture(query)
@@ -199,18 +209,16 @@ class ControlHandlers:
         return views.services_answer(picture, paging.answer(instances, query, OF_INSTANCE))
 
     async def _explained(self, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """The same, with the `fault` of those that are not ready."""
+        """Adds `fault` to the instances that are not ready."""
         if any(State(each["state"]) in views.UNREADY for each in instances):
             with suppress(Unreachable):
                 views.explain(instances, await self._mesh.reports(FAULTS_KEPT))
         return instances
 
     async def _routes(self, query: Query) -> HttpResponse:
-        return await self._pictured(
-            query,
-            lambda picture: [policy_as_json(policy) for _, policy in sorted(picture.policies.items())],
-            ("service",),
-        )
+        picture = await self._picture(query)
+        policies = [policy_as_json(policy) for _, policy in sorted(picture.policies.items())]
+        return views.services_answer(picture, paging.answer(policies, query, ("service",)))
 
     async def _queues(self, query: Query) -> HttpResponse:
         rows, service = await self._mesh.queues(bodies.read_flag(query, "all")), query.get("service")
@@ -223,7 +231,7 @@ class ControlHandlers:
         return self._told(rows, query, ("event", "topic", "name"))
 
     def _told(self, rows: list[dict[str, Any]], query: Query, by: Sequence[str]) -> HttpResponse:
-        """The broker's queues. `Meshq-Incomplete` says why figures are missing."""
+        """A page of rows about the broker's queues. `Meshq-Incomplete` says why figures are missing."""
         response = paging.answer(rows, query, by)
         if missing := self._mesh.unlisted:
             response.headers.append((b"Meshq-Incomplete", " ".join(missing.split()).encode("ascii", "replace")))
@@ -256,16 +264,9 @@ class ControlHandlers:
         return as_json(await self._live.now())
 
     async def _picture(self, query: Query) -> Snapshot:
-        """The registry's present state, or the first that has another index than `index`."""
+        """The registry's present state. With `?index=`, waits for a state that has another index."""
         index, seconds = views.read_wait(query, USUAL_WAIT)
         return await (self._mesh.pictures.now() if index is None else self._mesh.pictures.after(index, seconds))
-
-    async def _pictured(
-        self, query: Query, view: Callable[[Snapshot], list[dict[str, Any]]], by: Sequence[str]
-    ) -> HttpResponse:
-        """A list out of the registry's state. `by`: as in paging.py."""
-        picture = await self._picture(query)
-        return views.services_answer(picture, paging.answer(view(picture), query, by))
 
 
 def _note(request: HttpRequest, response: HttpResponse) -> None:
@@ -275,17 +276,17 @@ def _note(request: HttpRequest, response: HttpResponse) -> None:
     )
 
 
-LOGS = "/v1/logs/"
+async def _answer_trace(mesh: ControlledMesh, request: HttpRequest, ident: str) -> HttpResponse:
+    if request.method not in READS:
+        return method_not_allowed(b"GET, HEAD", "the way of a message can only be read")
+    return as_json(await mesh.traces.find(ident))
 
 
-async def answer_log(mesh: ControlledMesh, request: HttpRequest) -> HttpResponse:
-    path = request.target.decode("latin-1").partition("?")[0]
+async def _answer_log(mesh: ControlledMesh, request: HttpRequest, name: str) -> HttpResponse:
     if request.method != b"PUT":
         return method_not_allowed(b"PUT", "send PUT to have the broker log an event from now on")
-    try:
-        event = parse_event(unquote(path.removeprefix(LOGS)))
-    except BadName as error:
-        raise refuse(Code.BAD_ADDRESS, str(error)) from error
+    with refusing(Code.BAD_ADDRESS):
+        event = parse_event(name)
     queue, is_new = await mesh.log(event)
     body = {"event": str(event), "topic": event.topic, "queue": queue}
-    return as_json(body)._replace(status=201 if is_new else 200)
+    return as_json(body, 201 if is_new else 200)

@@ -1,11 +1,15 @@
-"""Puts the control API together: adapters by URL, one server."""
+"""Assembles the control API: chooses the adapters by URL, and runs the server. `run` is the program `meshq control`."""
 
+import ipaddress
+import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from meshq import __version__
+from meshq import __version__, logs
 from meshq.adapters import choose
+from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.probe import ask
 from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import PrometheusMetrics
@@ -13,14 +17,18 @@ from meshq.control import DOMAIN, SERVICE
 from meshq.control.access import Access
 from meshq.control.api import ControlHandlers
 from meshq.control.mesh import ControlledMesh, ListQueues
-from meshq.control.tokens import Tokens
+from meshq.control.tokens import Tokens, parse_secrets
 from meshq.core.http import Failed, HttpRequest, HttpResponse
+from meshq.core.names import show_server
 from meshq.core.scaling.values import EVERY
 from meshq.ports import Broker, Clock, Registry
 from meshq.scaling.on_demand import OnDemand
 from meshq.scaling.sampler import Sampler
-from meshq.settings import BadSettings, SettingFault, noting
-from meshq.settings.servers import tls_files
+from meshq.settings import BadSettings, SettingFault, noting, servers
+from meshq.settings.servers import ServerSettings, tls_files
+from meshq.tasks import told_to_stop
+
+logger = logging.getLogger(__name__)
 
 HOST = "127.0.0.1"
 
@@ -28,8 +36,8 @@ HOST = "127.0.0.1"
 def mesh_at(
     broker_url: str, registry_url: str, name: str, environment: Mapping[str, str], clock: Clock
 ) -> ControlledMesh:
-    """A mesh on real servers; "" for a server that is not configured. `environment` may name the management API and TLS
-    files. Raises BadSettings with every fault."""
+    """A mesh on real servers; a URL is "" if that server is not configured. `environment` may name the management API
+    and TLS files. Raises BadSettings with every fault."""
     tls = tls_files(environment)
     faults: list[SettingFault] = []
     broker: Broker | None = None
@@ -52,7 +60,7 @@ def mesh_at(
 def mesh_on(
     broker: Broker | None, registry: Registry | None, list_queues: ListQueues | None, clock: Clock, every: float = EVERY
 ) -> ControlledMesh:
-    """`every`: seconds after which the queues have new figures."""
+    """`every`: seconds between two updates of the queue statistics."""
     scale = None
     if list_queues is not None and registry is not None:
         scale = OnDemand(Sampler(list_queues, registry, clock, every=every, speaks=False), clock)
@@ -70,7 +78,7 @@ def management(broker_url: str, management_url: str, clock: Clock) -> ListQueues
 
 
 class Control:
-    """The server of the control API over `mesh`. `about` adds to `/v1/status`."""
+    """The server of the control API for `mesh`. `about` returns further fields for `/v1/status`."""
 
     def __init__(
         self,
@@ -81,7 +89,7 @@ class Control:
         access: Access | None = None,
         look_every: float = EVERY,
     ) -> None:
-        """`look_every`: seconds after which there are new figures of queues."""
+        """`look_every`: seconds between two updates of the overview."""
         self._mesh = mesh
         self._api = ControlHandlers(
             mesh, access or Access(DOMAIN), tokens, lambda: {"meshq": __version__, **about()}, look_every
@@ -100,3 +108,50 @@ class Control:
         await self._server.close(0.5)
         await self._api.close()
         await self._mesh.close()
+
+
+@dataclass(frozen=True, slots=True)
+class ControlSettings:
+    server: ServerSettings
+    secrets: tuple[str, ...]
+    """For the tokens with which containers register. Without a secret no container can register."""
+    read_token: str
+    """The read-only token; with "" everybody may read."""
+
+
+def read_settings(environment: Mapping[str, str]) -> ControlSettings:
+    """Raises BadSettings with every fault in the settings themselves."""
+    faults: list[SettingFault] = []
+    secrets: tuple[str, ...] = ()
+    with noting(faults, "MESHQ_CONTROL_SECRET"):
+        secrets = parse_secrets(environment.get("MESHQ_CONTROL_SECRET", ""))
+    return ControlSettings(servers.read(environment, faults), secrets, environment.get("MESHQ_API_READ_TOKEN", ""))
+
+
+async def run(given: ControlSettings, listen: str, port: int, hosts: Sequence[str]) -> None:
+    """Serve on `listen` and `port` until SIGTERM. `hosts` are further names of this machine. Raises BadSettings."""
+    settings = given.server
+    logs.configure(settings.log_level, settings.log_format)
+    stop = told_to_stop()
+    beyond = listen != "localhost" and not ipaddress.ip_address(listen).is_loopback
+    names = frozenset(host.lower() for host in hosts)
+    access = Access(settings.domain, beyond, names, settings.api_token, given.read_token)
+    mesh = mesh_at(settings.broker_url, settings.registry_url, settings.mesh, os.environ, SystemClock())
+    await mesh.declare_shared()  # takes effect once the broker is connected
+    tokens = Tokens(settings.mesh, given.secrets)
+    control = Control(mesh, lambda: {"mesh": settings.mesh}, tokens=tokens, access=access)
+    try:
+        bound = await control.start(port, listen)
+    except OSError as error:
+        await control.close()
+        raise BadSettings([SettingFault("--port", f"{listen} port {port}: {error.strerror or error}")]) from error
+    logger.info("control API of mesh %s on http://%s", settings.mesh, show_server(listen, bound))
+    if beyond and not settings.api_token:
+        logger.warning(
+            "the control API listens on other addresses than loopback and has no MESHQ_API_TOKEN, so it refuses every change"
+        )
+    if not tokens.configured:
+        logger.info("MESHQ_CONTROL_SECRET is not set, so containers without a sidecar cannot register")
+    await stop.wait()
+    logger.info("stopping")
+    await control.close()

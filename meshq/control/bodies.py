@@ -7,6 +7,7 @@ from typing import Any
 
 from meshq.core.errors import Code, refuse
 from meshq.core.http import HttpRequest, header
+from meshq.core.self_requests import is_text
 
 MAX_BODY = 64 * 1024
 MAX_DEPTH = 20
@@ -28,8 +29,8 @@ _SHOWN = {str: "text", int: "whole number", bool: "true or false", list: "list o
 
 
 def read_map(request: HttpRequest, known: Collection[str] | Mapping[str, type]) -> dict[str, Any]:
-    """A JSON object with the `known` keys only, and with values of their types if these are given; a list has texts. An
-    empty body is an empty object. Raises Refused."""
+    """A JSON object with only the `known` keys. If `known` maps keys to types, the values are checked too; `list` means
+    a list of strings. An empty body is an empty object. Raises Refused."""
     body = _json(_checked(request)) if request.body else {}
     if not isinstance(body, dict):
         raise refuse(Code.BAD_REQUEST, f"the body must be a JSON object with {', '.join(known)}")
@@ -71,7 +72,7 @@ def _json(body: bytes) -> Any:
 
 
 def _parsed(body: bytes) -> Any:
-    """To JSON 100.0 is the same number as 100, and some clients write it so."""
+    """Reads 100.0 as the integer 100: JSON does not tell them apart, and some clients write the former."""
     return json.loads(body, parse_float=lambda text: int(number) if (number := float(text)).is_integer() else number)
 
 
@@ -91,8 +92,7 @@ def _yaml(body: bytes) -> Any:
 
 
 def _with_texts(found: Any) -> Any:
-    """Refuses texts that cannot be written again: an escape can name half of a surrogate pair, which no encoding
-    has."""
+    """Refuses strings with a lone surrogate, which an escape can produce but UTF-8 cannot encode."""
     left = [found]
     while left:
         each = left.pop()
@@ -100,14 +100,14 @@ def _with_texts(found: Any) -> Any:
             left += [*each.keys(), *each.values()]
         elif isinstance(each, list | tuple | set):
             left += each
-        elif isinstance(each, str) and any("\ud800" <= character <= "\udfff" for character in each):
+        elif isinstance(each, str) and not is_text(each):
             raise refuse(Code.BAD_REQUEST, f"{each[:40]!r} is not valid Unicode: it has half of a surrogate pair")
     return found
 
 
 def _check_shape(events: Iterable[object]) -> None:
-    """Checks the YAML before values are made. With aliases a short text can stand for an endless one, and a deep one
-    takes the parser long."""
+    """Checks the YAML before its values are built: aliases can expand a short text without bound, and deep nesting
+    slows the parser down."""
     from ruamel.yaml.events import AliasEvent, CollectionEndEvent, CollectionStartEvent
 
     depth = 0

@@ -1,5 +1,5 @@
-"""Judges whether a mesh is well, and whether its servers are fit for one: from their own figures to sentences for
-people, without I/O."""
+"""Judges whether a mesh is healthy and its servers are fit for it. Turns their statistics into findings, without
+I/O."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -13,18 +13,18 @@ from meshq.core.findings import Finding, Health, good, lasting, recent, some, un
 from meshq.core.units import counted
 
 LEAST_RABBITMQ, LEAST_REDIS = (3, 10), (7, 0)
-"""RabbitMQ loses no dead letters of quorum queues from 3.10 on. Redis has functions and selectors for users from 7.0
-on."""
+"""RabbitMQ 3.10 is the first to lose no dead letters of quorum queues. Redis 7.0 is the first with functions and ACL
+selectors."""
 LOSING = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """Settings of a policy that lose queues or messages."""
 LIMITS = ("max-length", "max-length-bytes")
 BROKER_CONNECTIONS, BROKER_CHANNELS, REDIS_CONNECTIONS = 2, 7, 5
-"""Of one sidecar, whose app takes calls of one major version. docs/deploying.md, "What a mesh takes of the broker", has what else
-adds to them."""
+"""Per sidecar whose app serves one major version. docs/deploying.md, "What a mesh takes of the broker", lists what adds
+to these."""
 LARGEST = 4 * 2**20
-"""Bytes of a body, unless MESHQ_MAX_BODY says otherwise."""
+"""The default of MESHQ_MAX_BODY, in bytes."""
 CLOCKS_APART = 30
-"""Seconds."""
+"""The most seconds that the clock of Redis may differ from this machine's."""
 
 
 class Size(NamedTuple):
@@ -42,11 +42,11 @@ class Size(NamedTuple):
 
 
 class ShownCertificate(NamedTuple):
-    """The certificate that a server shows."""
+    """The certificate that a server presents."""
 
     where: str
     until: datetime | None
-    """None: it is not good for this server."""
+    """None if the certificate is not valid for this server."""
     why: str = ""
 
 
@@ -65,11 +65,11 @@ class BrokerFacts(NamedTuple):
     nodes: list[dict[str, Any]]
     vhosts: list[dict[str, Any]]
     policies: list[dict[str, Any]]
-    """With the operators' policies."""
+    """Including operator policies."""
     limits: list[dict[str, Any]]
     queues: list[dict[str, Any]]
     refused: str | None = None
-    """What the broker says against a message as large as a body may be; "" if it takes one, None if nobody could try."""
+    """Why the broker refuses a message of LARGEST bytes; "" if it accepts one, None if that could not be tested."""
 
 
 def of_broker(facts: BrokerFacts, vhost: str, size: Size) -> Iterator[Finding]:
@@ -81,7 +81,7 @@ def of_broker(facts: BrokerFacts, vhost: str, size: Size) -> Iterator[Finding]:
         yield Finding(Health.BAD, f"there is no virtual host {vhost}", hint)
         return
     yield good(f"the virtual host {vhost} is there")
-    yield from _policies(facts.policies, vhost)
+    yield from list(_policies(facts.policies, vhost)) or [good("no policy limits the queues of the mesh")]
     yield from _limits(facts.limits, vhost, size)
     if facts.refused is not None:
         largest = f"messages of {LARGEST // 2**20} MiB"
@@ -121,8 +121,8 @@ def _nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
 
 
 def _policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
-    """RabbitMQ applies the users' policy with the highest priority, and likewise one of the operators'."""
-    found = False
+    """RabbitMQ applies one user policy and one operator policy: the matching one with the highest priority."""
+    hint = 'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
     for operators in (False, True):
         fitting = [
             policy
@@ -136,17 +136,10 @@ def _policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
             continue
         policy = max(fitting, key=lambda each: each.get("priority", 0))
         for name in policy.get("definition", {}):
-            hint = (
-                'give the mesh a policy of its own with a higher priority: docs/deploying.md, "Limits of the servers"'
-            )
             if name in LOSING:
-                found = True
                 yield Finding(Health.BAD, f"the policy {policy['name']} {LOSING[name]} of the mesh ({name})", hint)
             elif name in LIMITS:
-                found = True
                 yield Finding(Health.WARNING, f"the policy {policy['name']} limits queues of the mesh ({name})", hint)
-    if not found:
-        yield good("no policy limits the queues of the mesh")
 
 
 def _limits(limits: list[dict[str, Any]], vhost: str, size: Size) -> Iterator[Finding]:
@@ -157,12 +150,12 @@ def _limits(limits: list[dict[str, Any]], vhost: str, size: Size) -> Iterator[Fi
         text = f"the mesh needs about {need} {what} for {size.told}"
         hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * need}}}'"
         yield unless(0 <= most < need, text, Finding(Health.BAD, f"{text}, and {vhost} may have {most}", hint))
-    # No virtual host limits these.
+    # A virtual host cannot limit channels.
     yield good(f"the mesh needs about {BROKER_CHANNELS * size.pods} channels for {size.told}")
 
 
 def of_redis(info: Mapping[str, Any], is_open: bool, size: Size, now: datetime) -> Iterator[Finding]:
-    """`info`: of a master. `is_open`: it needs no password. `now`: by the clock of this machine."""
+    """`info`: the INFO of a master. `is_open`: Redis needs no password. `now`: by this machine's clock."""
     yield recent("Redis", str(info.get("redis_version")), LEAST_REDIS)
     policy, most = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
     hint = "set maxmemory-policy noeviction: the mesh forgets a deleted instance"
@@ -196,7 +189,7 @@ def of_redis(info: Mapping[str, Any], is_open: bool, size: Size, now: datetime) 
 
 
 def of_mesh(overview: Overview) -> Iterator[Finding]:
-    """What the dashboard says of it too."""
+    """The problems that the dashboard shows, as findings."""
     found = sorted(problems.find(overview), key=lambda each: each.severity)
     for each in found:
         health = Health.BAD if each.severity == problems.BAD else Health.WARNING
@@ -209,7 +202,7 @@ def of_mesh(overview: Overview) -> Iterator[Finding]:
 
 
 def _unseen(overview: Overview) -> list[str]:
-    """Versions of which two reports are not known yet."""
+    """The versions that have no rate yet, because a rate takes two reports."""
     return [
         f"{name} {version['version']}"
         for name, service in overview["services"].items()

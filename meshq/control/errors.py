@@ -1,13 +1,19 @@
-"""What the functions of the control API raise besides core.errors.Refused; ControlHandlers makes answers of them."""
+"""The control API's errors besides core.errors.Refused. ControlHandlers turns them into responses."""
+
+from meshq.ports import BrokerState
 
 
 class NotThere(Exception):
-    """The requested thing does not exist. The message names it, and those that exist. 404."""
+    """404: the requested object does not exist. The message names it, and those that do exist."""
 
 
 class InTheWay(Exception):
-    """The present state forbids the request. The message says what to do. 409."""
+    """409: the present state forbids the request. The message says what to do."""
 
 
 class Unreachable(Exception):
-    """A server that the question needs does not answer; the message says which one and what to do."""
+    """503: a server that the request needs does not answer. The message says which one, and what to do."""
+
+
+def not_ready(broker: BrokerState) -> Unreachable:
+    return Unreachable(broker.fault or "the connection to the broker is not ready: try again in a moment")

@@ -3,13 +3,13 @@
 GET  /v1/gc   those queues, and why some have to stay
 POST /v1/gc   {"queues"}: deletes those of them that are empty and have no consumer
 
-Both answer with a list of {"queue", "topic", "kind", "ready", "outcome", "detail"}, `outcome` one of `deleted` and `kept`. A
-version that the registry knows may only sleep, scaled to zero: `meshq retire` removes that. So nothing is deleted where the
-registry may not know all of them.
+Both answer with a list of {"queue", "topic", "kind", "ready", "outcome", "detail"}, where `outcome` is `deleted` or
+`kept`. A version that the registry knows may just be scaled to zero; only `meshq retire` removes it. So nothing is
+deleted while the registry may be missing services.
 
-That cannot always be seen: a registry that lost everything knows those that run after a while, and never those that sleep. A
-sleeping service without its subscription's queue misses every event, and nobody hears of it, while callers of a deleted queue
-get an error. So subscriptions stay unless the request says `?force=true`.
+That cannot always be detected: a registry that lost its data learns of running services again, but never of sleeping
+ones. Callers of a deleted queue get an error, but a service whose subscription was deleted misses every event silently.
+So subscriptions stay unless the request says `?force=true`.
 """
 
 from collections.abc import Sequence
@@ -25,8 +25,6 @@ from meshq.core.names import parse_topic
 from meshq.core.topology import QueueName, read_name, results_service
 from meshq.core.units import counted
 from meshq.ports import QueueStats
-
-PATH = "/v1/gc"
 
 
 def is_gone(queue: str, name: QueueName, picture: Snapshot) -> bool:
@@ -44,7 +42,7 @@ def find_gone(listed: Sequence[QueueStats], picture: Snapshot) -> list[QueueStat
     """Raises InTheWay if the registry does not know all services."""
     named = [(each, name) for each in listed if (name := read_name(each.queue)) is not None]
     gone = [(each, name) for each, name in named if is_gone(each.queue, name, picture)]
-    # Operators read dead letters, and an app that only calls out may have ended a moment ago.
+    # These consumers prove nothing: operators read dead letters, and an app that only calls out may have just ended.
     used = next((each.queue for each, name in gone if each.consumers and name.kind not in ("dead", "results")), "")
     if used or (gone and not picture.services):
         what = f"does not know the service that consumes {used}" if used else "knows no service at all"
@@ -61,19 +59,17 @@ async def answer(retiring: Retiring, request: HttpRequest, *, force: bool) -> Ht
     if request.method not in (b"GET", b"HEAD", b"POST"):
         return method_not_allowed(b"GET, HEAD, POST", "send GET to see what would be deleted, POST to delete it")
     wanted = bodies.read_map(request, {"queues": list}).get("queues") if request.method == b"POST" else []
-    if wanted is None:  # nobody deletes what nobody saw
+    if wanted is None:  # only queues that the client has seen are deleted
         raise refuse(Code.BAD_REQUEST, 'name the queues that GET shows: {"queues": ["meshq.orders.v1.call"]}')
     listed = await retiring.every_queue()
-    gone = find_gone(listed, await retiring.pictures.complete())  # later than the list: it has who started meanwhile
+    gone = find_gone(listed, await retiring.pictures.complete())  # read after the list, to include new services
+    rows = {each.queue: _row(each, force) for each in sorted(gone, key=lambda each: each.queue)}
     if request.method == b"POST":
-        gone = [each for each in gone if each.queue in wanted]
-    rows = [_row(each, force) for each in sorted(gone, key=lambda each: each.queue)]
-    if request.method == b"POST":
-        left = {each.name: each.detail for each in await retiring.delete([r["queue"] for r in rows if not r["detail"]])}
-        rows = [
-            {**row, "outcome": "kept", "detail": left[row["queue"]]} if row["queue"] in left else row for row in rows
-        ]
-    return as_json(rows)
+        rows = {queue: row for queue, row in rows.items() if queue in wanted}
+        left = await retiring.delete([queue for queue, row in rows.items() if not row["detail"]])
+        for queue, why in left.items():
+            rows[queue].update(outcome="kept", detail=why)
+    return as_json(list(rows.values()))
 
 
 def _row(figures: QueueStats, force: bool) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""Questions to a mesh from outside. The control API and the command line answer them with the same code.
+"""Access to a mesh from outside, shared by the control API and the command line.
 
-Only the last state of the registry is kept between two questions. While the registry is away, that state is used,
-marked as stale."""
+The registry's last state is cached. While the registry is away, that state is used, marked as stale.
+"""
 
 import asyncio
 import logging
@@ -14,9 +14,8 @@ from typing import Any
 
 from meshq.control import SERVICE, queues, trace
 from meshq.control.dead.letters import DeadLetters
-from meshq.control.errors import InTheWay, Unreachable
+from meshq.control.errors import InTheWay, Unreachable, not_ready
 from meshq.control.pictures import CurrentPicture, SharedQuestion, asking
-from meshq.control.registration import ContainerRegistration
 from meshq.control.retiring import Retiring
 from meshq.control.sidecars import AskHost
 from meshq.control.subscriptions import SubscriptionList
@@ -41,7 +40,7 @@ from meshq.tasks import Tasks, settle
 logger = logging.getLogger(__name__)
 
 REPORTS_KEPT = 10.0
-"""Seconds. Instances report every 5 s."""
+"""Seconds that reports are cached. Instances report every 5 s."""
 NO_BROKER = "no broker is configured: set MESHQ_BROKER_URL"
 
 ListQueues = Callable[[], Awaitable[list[QueueStats]]]
@@ -49,8 +48,8 @@ ListQueues = Callable[[], Awaitable[list[QueueStats]]]
 
 
 class ControlledMesh:
-    """Opens and closes `broker` and `registry`. Methods that need a missing one raise Unreachable. `scale` makes the
-    scaling decisions; None if that is impossible. `ask` reaches the sidecars' admin ports."""
+    """Opens and closes `broker` and `registry`. Methods that need a missing server raise Unreachable. `scale` makes the
+    scaling decisions; it is None without a registry or queue statistics. `ask` reaches the sidecars' admin ports."""
 
     def __init__(
         self,
@@ -67,7 +66,6 @@ class ControlledMesh:
         self._broker = broker
         self._list_queues = list_queues
         self.pictures = CurrentPicture(registry)
-        self.registration = ContainerRegistration(self.pictures)
         self.retiring = Retiring(self.pictures, self._open_broker, self._listed_if_told, clock)
         self.subscriptions = SubscriptionList(self.pictures, self._open_broker, self._listed_if_told)
         self._listing_fault = ""
@@ -106,12 +104,11 @@ class ControlledMesh:
             self._dead = DeadLetters(broker, clock, replay, self.pictures.now, self._listed)
 
     def trace_to(self, spans: Spans | None) -> None:
-        """For what is sent from here. It is closed here too."""
+        """Records spans for messages sent from here. `close` closes `spans`."""
         if self._sender is not None:
             self._sender.spans = spans
 
     async def open(self) -> None:
-        await self.pictures.open()
         if self._broker is not None:
             await self._broker.open()
 
@@ -126,7 +123,7 @@ class ControlledMesh:
         await self.pictures.close()
 
     async def reports(self, age: float = 0.0) -> Sequence[Reported]:
-        """What all instances report, read at most `age` seconds ago. Raises Unreachable."""
+        """The reports of all instances, read at most `age` seconds ago. Raises Unreachable."""
         with asking():
             await self._reporting.ask(lambda: self.clock.monotonic() - self._reported_at >= age)
         return self._reports
@@ -204,13 +201,14 @@ class ControlledMesh:
         return queue, not there
 
     async def declare_shared(self) -> None:
-        """What all services share. Sidecars do that too, but perhaps none has ever run, or their users may not."""
+        """Declares the topology that all services share. Sidecars do that too, but perhaps none has run yet, or their
+        users lack the permission."""
         if self._broker is not None and not self._shared_declared:
             await self._broker.declare(topology.shared())
             self._shared_declared = True
 
     def status(self) -> dict[str, Any]:
-        """As of the last question to each server."""
+        """The state of the broker and the registry as of the last request to each."""
         state = None if self._broker is None else self._broker.state
         return {
             "broker": {
@@ -229,17 +227,16 @@ class ControlledMesh:
     def _open_broker(self) -> Broker:
         if self._broker is None:
             raise Unreachable(NO_BROKER)
-        state = self._broker.state
-        if not state.publishing:
-            raise Unreachable(state.fault or "the connection to the broker is not ready: try again in a moment")
+        if not self._broker.state.publishing:
+            raise not_ready(self._broker.state)
         return self._broker
 
     async def _listed(self) -> list[QueueStats]:
-        """Every queue; none if the broker does not tell."""
+        """Every queue; empty if the broker does not list them."""
         return await self._listed_if_told() or []
 
     async def _listed_if_told(self) -> list[QueueStats] | None:
-        """Every queue; None if the broker does not tell. The reason is logged once."""
+        """Every queue; None if the broker does not list them. The reason is logged once."""
         if self._list_queues is None:
             return None
         try:

@@ -1,5 +1,5 @@
-"""Reads what RabbitMQ's management API says of an existing queue, for `meshq migrate`: whether a sidecar can take from
-it, and how its messages are shared between the old consumers and the sidecars."""
+"""Interprets the management API's data on an existing queue, for `meshq migrate`: whether a sidecar can consume the
+queue, and how its messages are shared between the old consumers and the sidecars."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,13 +11,13 @@ from meshq.core.subscriptions import Existing, Mode
 from meshq.core.topology import CONSUMER, dead_queue, subscription_of, subscription_queue
 
 Queue = Mapping[str, Any]
-"""As `GET /api/queues/<vhost>/<name>` has it."""
+"""The response of `GET /api/queues/<vhost>/<name>`."""
 TAKEN = ("ack", "deliver_no_ack")
-"""The ways in which a consumer takes a message for good."""
+"""The statistics that count messages consumed for good."""
 
 
 def of_queue(queue: Queue) -> Iterator[Finding]:
-    """Whether a sidecar can take from it."""
+    """Checks whether a sidecar can consume the queue."""
     consumers = queue.get("consumer_details", [])
     if queue.get("exclusive"):
         hint = 'name the exchange that it is bound to, as in from: {exchange: shop, key: "order.#"}'
@@ -43,7 +43,7 @@ def of_queue(queue: Queue) -> Iterator[Finding]:
 
 
 def of_share(queue: Queue, percent: int) -> Finding:
-    """How many instances on each side give the sidecars this share. The broker gives each consumer a message in turn."""
+    """How many instances on each side give the sidecars this share. The broker delivers round-robin."""
     old = sum(each.get("consumer_tag") != CONSUMER for each in queue.get("consumer_details", []))
     if is_single(queue) or queue.get("type") == "stream":
         return Finding(Health.BAD, "its consumers cannot share its messages", "move them all at once")
@@ -56,7 +56,7 @@ def of_share(queue: Queue, percent: int) -> Finding:
 
 
 def _dead_letters(queue: Queue) -> Existing | None:
-    """Where the broker sends the messages that a consumer rejects. An argument of the queue comes before a policy."""
+    """Where the broker sends the messages that a consumer rejects. A queue argument overrides a policy."""
     said = dict(queue.get("effective_policy_definition") or {})
     said |= {name.removeprefix("x-"): value for name, value in queue.get("arguments", {}).items()}
     exchange, key = said.get("dead-letter-exchange"), said.get("dead-letter-routing-key", "")
@@ -70,7 +70,7 @@ def is_single(queue: Queue) -> bool:
 
 
 def settings(queue: Queue) -> dict[str, Any]:
-    """Those of a sidecar that takes from it."""
+    """The settings of a sidecar that consumes the queue."""
     kind = "stream" if queue.get("type") == "stream" else "queue"
     existing = Existing(**{kind: queue["name"]})
     wanted: dict[str, Any] = {"from": {kind: queue["name"]}, "path": f"/{name_of(existing)}"}
@@ -82,15 +82,16 @@ def settings(queue: Queue) -> dict[str, Any]:
 def shares(
     queue: Queue, listed: Iterable[Queue], channels: Iterable[Mapping[str, Any]], services: Mapping[str, Any]
 ) -> list[dict[str, Any]]:
-    """Who takes how much, and how much of that fails. `listed` and `channels`: all of the virtual host, with their rates;
-    `services`: those of the control API's overview.
+    """The rates of the old consumers and of the sidecars, and their failure rates. `listed` and `channels`: all queues
+    and channels of the virtual host, with their rates. `services`: from the control API's overview.
 
-    By default RabbitMQ counts for each queue and for each channel, but not for each consumer. A sidecar has a channel for
-    each queue. A user without the tag `monitoring` does not see it: then the rates are unknown.
+    By default RabbitMQ counts per queue and per channel, but not per consumer. A sidecar has one channel for each
+    queue. A user without the tag `monitoring` cannot see that channel, and the rates are then unknown.
 
-    An old consumer returns a message that failed. A sidecar moves it: to a queue of its own, or to the dead letters of its
-    service. But a client that waits gets the error, and only the sidecar's reports tell of it. They leave out what never came to
-    the app, so the larger figure counts."""
+    An old consumer requeues a failed message. A sidecar moves it to a queue of its own or to its service's dead
+    letters, unless a client waits: that client gets the error, and only the sidecar's reports count the failure. The
+    reports omit messages that never reached the app, so the larger of the two figures is used.
+    """
     consumers = queue.get("consumer_details", [])
     ours = {_channel(each) for each in consumers if each.get("consumer_tag") == CONSUMER} - {""}
     taken = {each["name"]: _taken(each) for each in channels}
@@ -126,7 +127,7 @@ def _channel(of: Mapping[str, Any]) -> str:
 
 
 def _taken(of: Mapping[str, Any]) -> float:
-    """Messages a second that a queue lost, or a channel got, for good."""
+    """Messages per second that were consumed for good from a queue, or by a channel."""
     return sum(_rate(of, way) for way in TAKEN)
 
 

@@ -1,19 +1,21 @@
 """The control API as an OpenAPI 3.1 document, at `/openapi.json`.
 
-tests/unit/test_openapi.py asks a running API for every path in it, and holds the answers against it.
+tests/unit/test_openapi.py requests every path from a running API and validates the answers against this document.
 """
 
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
+from meshq.control.access import Need, need
 from meshq.control.dead.api import MOST_IDS
 from meshq.control.paging import MOST
-from meshq.control.registration_fields import STATES
+from meshq.control.registration import STATES
 from meshq.core import names
+from meshq.core.http import HttpRequest
 from meshq.core.instances import State
 from meshq.core.policy import WhenAbsent
-from meshq.core.policy_fields import MAX_BACKLOG, MAX_WEIGHT
+from meshq.core.policy_parsing import MAX_BACKLOG, MAX_WEIGHT
 from meshq.core.self_requests import MAX_REASON
 
 Schema = dict[str, Any]
@@ -24,16 +26,17 @@ COUNT: Schema = {"type": "integer", "minimum": 0}
 NUMBER: Schema = {"type": "number"}
 YES_NO: Schema = {"type": "boolean"}
 _NUMBER = "(0|[1-9][0-9]{0,8})"
+_NAME = "[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
 _EVENT = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*"
 TOPIC: Schema = {"type": "string", "pattern": rf"^({_EVENT}\.v{_NUMBER}|lost)$", "maxLength": names.MAX_EVENT}
 TIME: Schema = {"type": "string", "format": "date-time"}
 _DIGITS = {"ms": 10, "s": 7, "m": 5, "h": 3, "d": 2}
-"""The most that stay below a year, which is the limit."""
+"""For each unit, the most digits that keep a duration below the limit of one year."""
 _DURATIONS = "|".join(rf"[0-9]{{1,{digits}}}(\.[0-9]{{1,3}})?{unit}" for unit, digits in _DIGITS.items())
 DURATION: Schema = {"type": "string", "pattern": f"^({_DURATIONS})$", "examples": ["30s", "5m"]}
 SERVICE: Schema = {
     "type": "string",
-    "pattern": "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$",
+    "pattern": f"^{_NAME}$",
     "not": {"enum": sorted(names.RESERVED)},
 }
 VERSION: Schema = {
@@ -43,12 +46,12 @@ VERSION: Schema = {
 }
 ADDRESS: Schema = {
     "type": "string",
-    "pattern": f"^[a-z]([a-z0-9-]{{0,38}}[a-z0-9])?(@{_NUMBER})?$",
+    "pattern": f"^{_NAME}(@{_NUMBER})?$",
     "not": {"enum": sorted(names.RESERVED)},
     "examples": ["orders@2"],
 }
 EVENT: Schema = {"type": "string", "pattern": rf"^(?=.*\.){_EVENT}(@{_NUMBER})?$", "maxLength": names.MAX_EVENT}
-"""Not of a service alone: its name has a dot."""
+"""Requires a dot, to tell an event from a service."""
 FLAG: Schema = {"type": "string", "enum": ["true", "false"]}
 SECONDS: Schema = {"type": "number", "minimum": 0.001, "maximum": 1e6}
 HOW_LONG: Schema = {"anyOf": [{**DURATION, "pattern": "^[1-9]([0-9]{0,3}(ms|s|m)|[0-9]{0,2}h)$"}, SECONDS]}
@@ -64,7 +67,7 @@ ANY_OBJECT: Schema = {"type": "object"}
 
 
 def _or_null(schema: Schema) -> Schema:
-    """Null: not known, or there is none."""
+    """Null means unknown, or none."""
     return {**schema, "type": [schema["type"], "null"]}
 
 
@@ -73,7 +76,6 @@ def _list(of: Schema) -> Schema:
 
 
 def _all(schema: Schema, *names: str) -> dict[str, Schema]:
-    """Fields of the same kind."""
     return dict.fromkeys(names, schema)
 
 
@@ -84,7 +86,7 @@ def _object(*required: dict[str, Schema], optional: dict[str, Schema] | None = N
 
 
 def _request(optional: Schema, **fields: Schema) -> Schema:
-    """A body with these fields only. An optional one that is null is as one that was left out."""
+    """A body with only these fields. An optional field that is null counts as absent."""
     with_null = {name: {"anyOf": [schema, {"type": "null"}]} for name, schema in optional.items()}
     return {**_object(optional=with_null, **fields), "additionalProperties": False}
 
@@ -111,11 +113,12 @@ _VERSION = {
 }
 _SERVICE = {"name": TEXT, "versions": _list(_object(_VERSION))}
 _OF_SERVICE = {"current": _or_null(COUNT), "panic": YES_NO}
+_MOST_LETTERS: Schema = {"type": "integer", "minimum": 1, "maximum": 99_999_999}
 _CHOICE = {
     "ids": {"type": "array", "items": TEXT, "maxItems": MOST_IDS},
     "reason": TEXT,
     "since": {"anyOf": [DURATION, TIME]},
-    "limit": {"type": "integer", "minimum": 1, "maximum": 99_999_999},
+    "limit": _MOST_LETTERS,
     "all": YES_NO,
     "dryRun": YES_NO,
 }
@@ -127,7 +130,7 @@ _CHOSEN = {
         {"properties": {"all": {"const": True}}, "required": ["all"]},
     ]
 }
-"""Nobody drops everything by leaving something out."""
+"""Requires an explicit selection, so that an omission cannot drop everything."""
 _DECIDED = {
     **_all(_or_null(COUNT), "replicas", "desired", "ready", "inFlight"),
     **_all(_or_null(NUMBER), "arrivalRate", "serviceSeconds", "oldestAgeSeconds"),
@@ -135,7 +138,7 @@ _DECIDED = {
     "stale": YES_NO,
 }
 _SCALE = {**_all(TEXT, "service", "version", "topic"), **_DECIDED}
-_MAJOR: Schema = {"type": "string", "pattern": "^(0|[1-9][0-9]{0,8})$"}
+_MAJOR: Schema = {"type": "string", "pattern": f"^{_NUMBER}$"}
 _POLICY: dict[str, Schema] = {
     "current": {"type": "integer", "minimum": 0, "maximum": names.MAX_MAJOR},
     "weights": {
@@ -155,7 +158,7 @@ _POLICY: dict[str, Schema] = {
     "allow": _list(SERVICE),
     "scale": _or_null(ANY_OBJECT),
 }
-"""docs/operating.md has the meaning."""
+"""docs/operating.md explains the keys."""
 _FALLS_BACK = {
     "anyOf": [
         {
@@ -166,7 +169,7 @@ _FALLS_BACK = {
         {"properties": {"fallback": {"type": "array", "minItems": 1}}, "required": ["fallback"]},
     ]
 }
-"""`whenAbsent: fallback` needs a version for that."""
+"""`whenAbsent: fallback` needs at least one version in `fallback`."""
 _SCHEMAS: dict[str, Schema] = {
     "Problem": _object(_all(TEXT, "type", "title", "detail", "code"), status={"type": "integer"}, retryable=YES_NO),
     "Service": _object(_SERVICE, optional=_OF_SERVICE),
@@ -280,7 +283,7 @@ def _query(name: str, schema: Schema, meaning: str) -> dict[str, Any]:
 
 _PAGE = [
     _query("limit", {"type": "integer", "minimum": 1, "maximum": MOST}, "The most rows. `Link` has the next page."),
-    _query("after", TEXT, "Where a page begins; it stands in the `Link` of the one before."),
+    _query("after", TEXT, "Where the page begins, as given in the previous page's `Link`."),
 ]
 _WAIT = [
     _query(
@@ -288,15 +291,15 @@ _WAIT = [
         {"type": "integer", "minimum": -1, "maximum": 10**18 - 1},
         "`Meshq-Index` of an earlier answer: wait until something has changed.",
     ),
-    _query("wait", DURATION, "The longest that this waits."),
+    _query("wait", DURATION, "The longest wait for a change."),
 ]
 _OF_SERVICE_ONLY = [_query("service", SERVICE, "Only of this service.")]
 _FORCED = [_query("force", FLAG, "Subscriptions too, though their services may only sleep.")]
 _LOOK = [
-    _query("id", TEXT, "One of them; may be repeated."),
-    _query("reason", TEXT, "Those that are dead for this reason."),
-    _query("since", {"anyOf": [DURATION, TIME]}, "Those that died since then: `2h`, or a time."),
-    _query("limit", {"type": "integer", "minimum": 1, "maximum": 99_999_999}, "The most; the oldest come first."),
+    _query("id", TEXT, "The id of a dead letter; may be repeated."),
+    _query("reason", TEXT, "Only dead letters with this reason."),
+    _query("since", {"anyOf": [DURATION, TIME]}, "Only messages that died since then: `2h`, or a time."),
+    _query("limit", _MOST_LETTERS, "The most rows, oldest first."),
     _query("full", FLAG, "With headers and body."),
     _query("all", FLAG, "With the whole body, however long."),
 ]
@@ -305,7 +308,13 @@ _PROBLEM = {
     "content": {"application/problem+json": {"schema": _ref("Problem")}},
 }
 READ, CHANGE, REGISTER = "reader", "operator", "service"
-"""Whose token a request needs, where there is one."""
+"""The security schemes: whose token a request needs, if tokens are set."""
+_SECURITY: dict[Need, list[Schema]] = {
+    Need.READER: [{READ: []}, {}],
+    Need.OPERATOR: [{CHANGE: []}, {}],
+    Need.MEANT: [{CHANGE: []}, {}],
+    Need.SERVICE: [{REGISTER: []}],
+}
 
 
 def _operation(
@@ -315,7 +324,6 @@ def _operation(
     *,
     body: Schema | None = None,
     statuses: Sequence[int] = (200,),
-    token: str = READ,
     required: bool = False,
     kinds: Sequence[str] = ("application/json",),
 ) -> dict[str, Any]:
@@ -325,7 +333,6 @@ def _operation(
     found: dict[str, Any] = {
         "summary": summary,
         "responses": {**{str(status): good for status in statuses}, "4XX": _PROBLEM, "5XX": _PROBLEM},
-        "security": [{token: []}] if token == REGISTER else [{token: []}, {}],
     }
     if query:
         found["parameters"] = list(query)
@@ -335,112 +342,100 @@ def _operation(
 
 
 def _order(summary: str, body: Schema) -> dict[str, Any]:
-    return _operation(summary, _ref("Instance"), _OF_SERVICE_ONLY, body=body, token=CHANGE)
+    return _operation(summary, _ref("Instance"), _OF_SERVICE_ONLY, body=body)
 
 
 _METHODS = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE")
 _AS_CALLED = {
     "summary": "Call a service in the operators' name, as through a sidecar",
     "responses": {"default": {"description": "The app's own answer, or a problem of the mesh"}},
-    "security": [{CHANGE: []}, {}],
 }
 _OPERATIONS: dict[str, dict[str, Any]] = {
     "GET /v1/services": _operation("All services with their versions", _list(_ref("Service")), [*_PAGE, *_WAIT]),
     "GET /v1/services/{service}": _operation("One service", _ref("ServiceWithInstances"), _WAIT),
-    "GET /v1/services/{service}/instances": _operation("Its instances", _list(_ref("Instance")), [*_PAGE, *_WAIT]),
+    "GET /v1/services/{service}/instances": _operation(
+        "Instances of a service", _list(_ref("Instance")), [*_PAGE, *_WAIT]
+    ),
     "GET /v1/services/{service}/instances/{instance}": _operation("One instance", _ref("Instance")),
     "PUT /v1/services/{service}/instances/{instance}": _operation(
         "Register or renew a container without a sidecar",
         _ref("Registered"),
         body=_ref("Registration"),
         statuses=(200, 201),
-        token=REGISTER,
         required=True,
     ),
-    "DELETE /v1/services/{service}/instances/{instance}": _operation(
-        "Take the container out", None, statuses=(204,), token=REGISTER
-    ),
+    "DELETE /v1/services/{service}/instances/{instance}": _operation("Deregister a container", None, statuses=(204,)),
     "GET /v1/instances": _operation("Instances", _list(_ref("Instance")), [*_OF_SERVICE_ONLY, *_PAGE, *_WAIT]),
     "GET /v1/instances/{instance}": _operation("One instance", _ref("Instance"), _OF_SERVICE_ONLY),
-    "POST /v1/instances/{instance}/pause": _order(
-        "Give it nothing for a while", _request({"reason": LINE, "for": HOW_LONG})
-    ),
+    "POST /v1/instances/{instance}/pause": _order("Pause an instance", _request({"reason": LINE, "for": HOW_LONG})),
     "POST /v1/instances/{instance}/resume": _order("End an operator's pause", _request({})),
-    "POST /v1/instances/{instance}/drain": _order("Have it finish what it has, and take nothing more", _request({})),
+    "POST /v1/instances/{instance}/drain": _order("Have an instance finish its work and take no more", _request({})),
     "GET /v1/routes": _operation("All route policies", _list(_ref("Policy")), [*_PAGE, *_WAIT]),
     "GET /v1/routes/{service}": _operation("The route policy of a service", _ref("Policy")),
     "PUT /v1/routes/{service}": _operation(
-        "Store a route policy. `Meshq-Doubts` has what may not be meant",
+        "Store a route policy. `Meshq-Doubts` lists likely mistakes",
         _ref("Policy"),
         [_query("dryRun", FLAG, "Only say what would be stored.")],
         body={**_request({"service": {**SERVICE, "readOnly": True}, **_POLICY}), **_FALLS_BACK},
-        token=CHANGE,
         required=True,
         kinds=("application/json", "application/yaml"),
     ),
-    "DELETE /v1/routes/{service}": _operation("Remove it", None, statuses=(204,), token=CHANGE),
+    "DELETE /v1/routes/{service}": _operation("Remove a route policy", None, statuses=(204,)),
     "GET /v1/queues": _operation(
         "Queues with their figures. `Meshq-Incomplete` says why some are missing",
         _list(_ref("Queue")),
-        [*_OF_SERVICE_ONLY, _query("all", FLAG, "Those too that say little."), *_PAGE],
+        [*_OF_SERVICE_ONLY, _query("all", FLAG, "Also delay and reply queues."), *_PAGE],
     ),
     "GET /v1/subscriptions": _operation(
         "Who gets which event", _list(_ref("Subscription")), [*_OF_SERVICE_ONLY, *_PAGE]
     ),
     "GET /v1/subscriptions/{service}/{subscription}": _operation(
-        "What removing it would drop",
+        "What removing a subscription would drop",
         _object(service=TEXT, name=TEXT, queues=_list(TEXT), dropped=_or_null(COUNT)),
     ),
     "DELETE /v1/subscriptions/{service}/{subscription}": _operation(
-        "Remove one without consumers, and the events in it",
+        "Remove a subscription without consumers, and its events",
         _object(service=TEXT, name=TEXT, queues=_list(TEXT), dropped=COUNT),
-        token=CHANGE,
     ),
     "GET /v1/scale": _operation("How many replicas each version should have", _list(_ref("Scale")), _PAGE),
-    "GET /v1/scale/{service}": _operation("The same of one service, and why", _list(_ref("Decision")), _PAGE),
+    "GET /v1/scale/{service}": _operation(
+        "The decisions for one service, with reasons", _list(_ref("Decision")), _PAGE
+    ),
     "GET /v1/retire/{address}": _operation(
         "Whether a major version can go: `orders@1`",
         _ref("Retirement"),
-        [_query("quietFor", DURATION, "For how long nobody may have called it.")],
+        [_query("quietFor", DURATION, "How long ago the last call must be.")],
     ),
     "POST /v1/retire/{address}": _operation(
-        "Take it out for good",
-        _ref("Retirement"),
-        body=_request({"quietFor": HOW_LONG, "force": YES_NO}),
-        token=CHANGE,
+        "Retire a major version", _ref("Retirement"), body=_request({"quietFor": HOW_LONG, "force": YES_NO})
     ),
     "GET /v1/gc": _operation(
         "Queues of services that are gone, and what deleting them would do", _list(_ref("LeftOver")), _FORCED
     ),
     "POST /v1/gc": _operation(
-        "Delete those that are empty and unused",
+        "Delete the named queues if they are empty and unused",
         _list(_ref("LeftOver")),
         _FORCED,
         body=_request({}, queues=_list(TEXT)),
         required=True,
-        token=CHANGE,
     ),
     "GET /v1/dead": _operation(
         "Dead letters. `Meshq-More` is how many more there may be",
         _list(_ref("DeadLetter")),
         [_query("topic", TOPIC, "Only of this topic; `lost` are those that found no queue."), *_LOOK],
-        token=CHANGE,
     ),
-    "GET /v1/dead/{topic}": _operation("Dead letters of one topic", _list(_ref("DeadLetter")), _LOOK, token=CHANGE),
-    "GET /v1/dead/{topic}/{letter}": _operation("One in full", _ref("DeadLetter"), _LOOK[-1:], token=CHANGE),
+    "GET /v1/dead/{topic}": _operation("Dead letters of one topic", _list(_ref("DeadLetter")), _LOOK),
+    "GET /v1/dead/{topic}/{letter}": _operation("One dead letter in full", _ref("DeadLetter"), _LOOK[-1:]),
     "POST /v1/dead/{topic}/replay": _operation(
-        "Try them again",
+        "Replay dead letters",
         _ref("Changed"),
         body={**_request({**_CHOICE, "to": ADDRESS, "force": YES_NO}), **_CHOSEN},
-        token=CHANGE,
         required=True,
     ),
     "POST /v1/dead/{topic}/drop": _operation(
-        "Take them out for good", _ref("Changed"), body={**_request(_CHOICE), **_CHOSEN}, token=CHANGE, required=True
+        "Delete dead letters", _ref("Changed"), body={**_request(_CHOICE), **_CHOSEN}, required=True
     ),
-    "GET /v1/trace/{message}": _operation(
-        "The way of one message, as far as sidecars remember it", _ref("Trace"), token=CHANGE
-    ),
+    "GET /v1/trace/{message}": _operation("The way of one message, as far as sidecars remember it", _ref("Trace")),
     "GET /v1/tap": _operation(
         "Messages that passed since the last such question",
         _ref("Tapped"),
@@ -456,28 +451,21 @@ _OPERATIONS: dict[str, dict[str, Any]] = {
                 {**TEXT, "pattern": "^[!-~]{0,40}$"},
                 "`404`, `5xx`, or an error of the mesh such as `timeout`.",
             ),
-            _query("slow", DURATION, "Those that took at least so long."),
-            _query("failed", FLAG, "Those that were answered with 400 or more, or not at all."),
+            _query("slow", DURATION, "Only messages that took at least this long."),
+            _query("failed", FLAG, "Only messages answered with 400 or more, or not at all."),
             _query("payload", FLAG, "With header fields and bodies, without the credentials in them."),
         ],
-        token=CHANGE,
     ),
     "PUT /v1/logs/{event}": _operation(
         "Log an event, for subscriptions that replay it, until the log's queue is deleted on the broker",
         _object(event=TEXT, topic=TEXT, queue=TEXT),
         statuses=(200, 201),
-        token=CHANGE,
     ),
     "GET /v1/status": _operation("The connections to broker and registry", _ref("Status")),
     "GET /v1/overview": _operation("Everything that the dashboard shows", _ref("Overview")),
     **{f"{method} /v1/call/{{to}}/{{path}}": _AS_CALLED for method in _METHODS},
     "POST /v1/publish/{event}": _operation(
-        "Publish an event, or a batch of them",
-        _object(topic=TEXT),
-        body={},
-        statuses=(202,),
-        token=CHANGE,
-        kinds=("*/*",),
+        "Publish an event, or a batch of them", _object(topic=TEXT), body={}, statuses=(202,), kinds=("*/*",)
     ),
 }
 _OPERATIONS["GET /v1/overview"]["responses"]["200"]["content"]["text/event-stream"] = {"schema": TEXT}
@@ -485,7 +473,7 @@ _OPERATIONS["GET /v1/overview"]["responses"]["200"]["content"]["text/event-strea
 _NAMED = {
     "service": (SERVICE, "orders"),
     "instance": ({**TEXT, "pattern": "^[a-z0-9-]{1,63}$"}, "orders-7d9f-k3m2qa"),
-    "address": ({**TEXT, "pattern": f"^[a-z][a-z0-9]{{0,38}}@{_NUMBER}$"}, "orders@1"),
+    "address": ({**TEXT, "pattern": f"^{_NAME}@{_NUMBER}$"}, "orders@1"),
     "topic": (TOPIC, "orders.v1"),
     "message": ({**TEXT, "pattern": "^[0-9a-f]{32}$"}, "8c1f0e5b7a9d4c3e8c1f0e5b7a9d4c3e"),
     "letter": (TEXT, "8c1f0e5b7a9d4c3e"),
@@ -494,12 +482,12 @@ _NAMED = {
     "to": (ADDRESS, "orders@2"),
     "path": (TEXT, "orders"),
 }
-"""Parts of paths, with an example."""
+"""Path parameter -> its schema and an example."""
 
 
 @cache
 def document(version: str) -> dict[str, Any]:
-    """`version`: of meshq."""
+    """`version` is meshq's version."""
     token = {"type": "apiKey", "in": "header", "name": "Meshq-Token"}
     return {
         "openapi": "3.1.0",
@@ -524,14 +512,12 @@ def _paths() -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
     for name, operation in _OPERATIONS.items():
         method, _, path = name.partition(" ")
-        found.setdefault(path, _parameters(path))[method.lower()] = operation
+        parameters = [
+            {"name": part, "in": "path", "required": True, "schema": schema, "example": example}
+            for part, (schema, example) in _NAMED.items()
+            if f"{{{part}}}" in path
+        ]
+        methods = found.setdefault(path, {"parameters": parameters} if parameters else {})
+        security = _SECURITY[need(HttpRequest(method.encode(), path.encode(), [], None))]
+        methods[method.lower()] = {**operation, "security": security}
     return found
-
-
-def _parameters(path: str) -> dict[str, Any]:
-    parameters = [
-        {"name": name, "in": "path", "required": True, "schema": schema, "example": example}
-        for name, (schema, example) in _NAMED.items()
-        if f"{{{name}}}" in path
-    ]
-    return {"parameters": parameters} if parameters else {}

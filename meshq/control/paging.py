@@ -1,7 +1,8 @@
-"""Long lists in pages: `?limit=100` shows the first rows, and the answer's `Link` (RFC 8288) has the URL of the next ones.
+"""Long lists in pages: `?limit=100` shows the first rows, and the answer's `Link` (RFC 8288) has the URL of the next
+page.
 
-A page begins after the last row of the one before, by name and not by number. So no row is missed or shown twice when
-others come and go in between.
+A page begins after the last row of the previous page, found by name and not by offset. So no row is missed or shown
+twice when others come and go in between.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,11 +14,12 @@ from meshq.core.http import HttpResponse, as_json
 
 MOST = 10_000
 LAST = "~"
-"""What stands for a name that is null: behind all names."""
+"""Stands for a null field, and sorts after all names."""
 
 
 def answer(rows: Sequence[dict[str, Any]], query: Mapping[str, str], by: Sequence[str]) -> HttpResponse:
-    """All rows where `query` asks for no page; else in the order of the fields `by`, which name a row together."""
+    """All rows if `query` has no `limit`; otherwise one page, sorted by the fields `by`, which together identify a
+    row."""
     if "limit" not in query:
         return as_json(rows)
     limit = _limit(query["limit"])
@@ -35,6 +37,6 @@ def _name(row: Mapping[str, Any], by: Sequence[str]) -> str:
 
 
 def _limit(text: str) -> int:
-    if not text.isascii() or not text.isdigit() or not 0 < int(text[:9]) <= MOST:
+    if not text.isascii() or not text.isdigit() or len(text) > 9 or not 0 < int(text) <= MOST:
         raise refuse(Code.BAD_REQUEST, f"limit: {text[:20]!r} is not a number from 1 to {MOST}")
     return int(text)

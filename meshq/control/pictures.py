@@ -15,16 +15,17 @@ from meshq.restoring import Restoring
 from meshq.tasks import Tasks
 
 LOOK_SECONDS = 5.0
-"""Seconds that one question for a change lasts, and seconds between two looks of the server itself."""
+"""The length of one long poll for a change, and the interval of the background reads."""
 AWAY_SECONDS = 1.0
-"""Seconds between two questions to a registry that is away."""
+"""The retry interval while the registry is away."""
 MAX_WAITING = 1000
 """Clients that may wait for a change at a time. Each holds a connection."""
 
 
 @contextmanager
 def asking() -> Iterator[None]:
-    """Turns RegistryAway into Unreachable."""
+    """Turns RegistryAway into Unreachable. The control API does so for every request, so only code that goes on without
+    the registry needs a block of its own."""
     try:
         yield
     except RegistryAway as away:
@@ -32,18 +33,19 @@ def asking() -> Iterator[None]:
 
 
 class SharedQuestion:
-    """Who asks the registry the same at the same time shares one question and its failure: one that began after they came."""
+    """Concurrent callers share one request to the registry, and its failure. A caller only shares a request that began
+    after its own call."""
 
     def __init__(self, ask: Callable[[], Awaitable[None]]) -> None:
         self._ask = ask
         self._asking = asyncio.Lock()
         self._begun = self._ended = 0
-        """The numbers of the last question, and of the last one that has ended."""
+        """The sequence numbers of the last request that began, and of the last one that ended."""
         self._fault = ""
-        """Why that question failed."""
+        """Why the last request failed; "" if it did not."""
 
     async def ask(self, needed: Callable[[], bool]) -> None:
-        """Unless it is not `needed` once the others have their answer. Raises RegistryAway."""
+        """Shares a request, or else makes one if `needed()` is still true after the wait. Raises RegistryAway."""
         begun_before = self._begun
         async with self._asking:
             if self._ended > begun_before:
@@ -66,15 +68,11 @@ class CurrentPicture:
         self._changed = asyncio.Event()
         """Set at each change of the revision, and then replaced by a new event."""
         self._waiting = 0
-        self._following = False
+        self._following: asyncio.Task[None] | None = None
         self._taking = SharedQuestion(self._read)
         self._continued = Continued()
-        """The pictures of `look_after`, with what the registry lost since."""
+        """The pictures that `look_after` read, and the data that the registry has lost since."""
         self._tasks = Tasks()
-
-    async def open(self) -> None:
-        if self._registry is not None:
-            await self._registry.open()
 
     def look_after(self) -> None:
         """Read the registry every few seconds, also without a request. A reader with an operator's rights removes
@@ -100,7 +98,7 @@ class CurrentPicture:
 
     @property
     def registry(self) -> Registry:
-        """To be used within `asking`. Raises Unreachable if there is none."""
+        """Raises Unreachable if there is none."""
         if self._registry is None:
             raise Unreachable("no registry is configured: set MESHQ_REGISTRY_URL")
         return self._registry
@@ -115,8 +113,8 @@ class CurrentPicture:
         return self.picture
 
     async def complete(self) -> Snapshot:
-        """The present state, for who deletes what it does not name. Raises Unreachable also where the registry may lack
-        services that it lost."""
+        """The present state, for a caller that deletes the queues of services missing from it. Raises Unreachable, also
+        if the registry may have lost services."""
         picture, known = await self.now(), self._continued
         if picture.stale:
             raise Unreachable("the registry does not answer, so it is unknown which services are gone: try again")
@@ -126,13 +124,11 @@ class CurrentPicture:
         return picture
 
     async def current(self) -> Snapshot:
-        """The present state, except for changes without a new revision (load, last seen). It costs little if nothing
-        else has changed. Never stale. Raises Unreachable."""
+        """The present state, except for changes that make no new revision (load, last seen). Cheap while the revision
+        is unchanged. Never stale. Raises Unreachable."""
         with asking():
-            if self._is_known():
-                await self._take(await self.registry.changed(self.picture.revision, 0))
-            else:
-                await self._take(None)
+            revision = await self.registry.changed(self.picture.revision, 0) if self._is_known() else None
+            await self._take(revision)
         return self.picture
 
     async def after(self, index: int, seconds: float) -> Snapshot:
@@ -152,9 +148,8 @@ class CurrentPicture:
         self._waiting += 1
         try:
             async with asyncio.timeout(seconds):
-                if not self._following:
-                    self._following = True
-                    self._tasks.start(self._follow(), "follow the registry")
+                if self._following is None or self._following.done():
+                    self._following = self._tasks.start(self._follow(), "follow the registry")
                 while self.picture.revision == index:
                     await self._changed.wait()
                 return self.picture
@@ -165,14 +160,11 @@ class CurrentPicture:
 
     async def _follow(self) -> None:
         """Runs while a request waits."""
-        try:
-            while self._waiting:
-                try:
-                    await self._take(await self.registry.changed(self.picture.revision, LOOK_SECONDS))
-                except RegistryAway:
-                    await asyncio.sleep(AWAY_SECONDS)
-        finally:
-            self._following = False
+        while self._waiting:
+            try:
+                await self._take(await self.registry.changed(self.picture.revision, LOOK_SECONDS))
+            except RegistryAway:
+                await asyncio.sleep(AWAY_SECONDS)
 
     def _is_known(self) -> bool:
         return self.picture is not EMPTY and not self.picture.stale
@@ -182,17 +174,15 @@ class CurrentPicture:
         await self._taking.ask(lambda: revision is None or self.picture.revision != revision or not self._is_known())
 
     async def _read(self) -> None:
-        self._see(await self.registry.snapshot())
+        picture = await self.registry.snapshot()
+        changed = picture.revision != self.picture.revision
+        self.picture = picture
+        if changed:
+            self._changed.set()
+            self._changed = asyncio.Event()
 
     def _mark_stale(self, fault: Unreachable) -> None:
         """Raises `fault` if there is no picture at all."""
         if self.picture is EMPTY:
             raise fault
         self.picture = replace(self.picture, stale=True)
-
-    def _see(self, picture: Snapshot) -> None:
-        changed = picture.revision != self.picture.revision
-        self.picture = picture
-        if changed:
-            self._changed.set()
-            self._changed = asyncio.Event()

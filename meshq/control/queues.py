@@ -18,7 +18,7 @@ MOST_FAILURES = 3
 
 
 def expected(picture: Snapshot) -> list[str]:
-    """The queues that follow from the registry's state, for a broker that lists none."""
+    """The queues that the registry's state implies, for a broker that does not list its queues."""
     of_topics = [
         queue(names.topic(service.name, major))
         for service in picture.services.values()
@@ -33,11 +33,11 @@ class Retrying(NamedTuple):
 
     messages: int = 0
     failures: frozenset[str] = frozenset()
-    """What the last failed message got at each instance (reports.Work)."""
+    """The last failure of each instance (reports.Work)."""
 
 
 def retrying(reports: Iterable[Reported]) -> Mapping[str, Retrying]:
-    """By topic, as its service reports."""
+    """Keyed by topic. Only the reports of the topic's own service count."""
     found: dict[str, Retrying] = {}
     for each in reports:
         for topic, count in each.report.retrying.items():
@@ -50,8 +50,8 @@ def retrying(reports: Iterable[Reported]) -> Mapping[str, Retrying]:
 def rows(
     stats: Iterable[QueueStats], everything: bool, retrying: Mapping[str, Retrying] = MappingProxyType({})
 ) -> list[dict[str, Any]]:
-    """JSON of `queues`, by topic and kind. Messages in the delay queues have a row for each topic to which they return,
-    with `failures` where they are known, and one for the others."""
+    """The JSON of `meshq queues`, sorted by topic and queue. Delayed messages get one row for each topic to which they
+    return, with `failures` if known, and one row for the rest."""
     known = [(name, figures) for figures in stats if (name := read_name(figures.queue)) is not None]
     known += _delayed(known, {topic: each.messages for topic, each in retrying.items()})
     dead = {name.topic: _there(figures) for name, figures in known if name.kind == "dead"}

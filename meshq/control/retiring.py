@@ -1,4 +1,4 @@
-"""Retiring a major version: only when nothing uses it any more; otherwise the answer (a 409) names its users.
+"""Retires a major version if nothing uses it any more; otherwise the answer (a 409) names its users.
 
 An instance or a message may come between the check and the change. The registry decides about instances and the broker
 about messages, so a version that is used again stays.
@@ -8,15 +8,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
-from urllib.parse import unquote
 
 from meshq.control import bodies
-from meshq.control.errors import Unreachable
-from meshq.control.pictures import CurrentPicture, asking
+from meshq.control.errors import Unreachable, not_ready
+from meshq.control.pictures import CurrentPicture
 from meshq.core import names, topology
 from meshq.core.call import address_of
-from meshq.core.errors import Code, refuse
-from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed, problem
+from meshq.core.errors import Code, refuse, refusing
+from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, problem
 from meshq.core.instances import ServiceRecord, Snapshot, State
 from meshq.core.policy import Policy
 from meshq.core.selectors import Address
@@ -32,7 +31,7 @@ OWN = ("call", "work", "key", "event", "dead")
 
 class Obstacle(NamedTuple):
     kind: str
-    """instances callers messages deadLetters subscriptions policy"""
+    """One of instances, callers, messages, deadLetters, subscriptions, policy."""
     name: str
     """The user of the version: an instance, a caller, a queue, a subscription, a key of the policy."""
     detail: str
@@ -60,7 +59,7 @@ def of_callers(major: int, callers: Mapping[tuple[int, str], int], since_ms: int
 
 
 def of_policy(major: int, policy: Policy | None) -> Iterator[Obstacle]:
-    """A weight of 0 and a deprecation are steps to the end of a version, so they do not count."""
+    """A weight of 0 and a deprecation are steps towards retirement, so they are not obstacles."""
     if policy is None:
         return
     if policy.current == major:
@@ -74,7 +73,7 @@ def of_policy(major: int, policy: Policy | None) -> Iterator[Obstacle]:
 
 
 def of_queues(listed: Sequence[QueueStats], exact: Sequence[QueueStats]) -> Iterator[Obstacle]:
-    """`listed` has figures of a few seconds ago, `exact` the present ones without messages in flight."""
+    """`listed` is a few seconds old; `exact` is current, but does not count messages in flight."""
     now = {each.queue: each for each in exact}
     subscriptions: dict[str, list[int]] = {}
     for each in listed:
@@ -102,7 +101,7 @@ def of_queues(listed: Sequence[QueueStats], exact: Sequence[QueueStats]) -> Iter
 
 
 def waiting_in_delay(listed: Sequence[QueueStats]) -> str:
-    """The delay queues do not tell to whom their messages return."""
+    """A warning if any messages are delayed, else "". The delay queues do not reveal where their messages return to."""
     kinds = ((each, read_name(each.queue)) for each in listed)
     waiting = sum(each.ready or 0 for each, name in kinds if name is not None and name.kind == "delay")
     if not waiting:
@@ -116,8 +115,8 @@ def waiting_in_delay(listed: Sequence[QueueStats]) -> str:
 QUIET_MS = 3_600_000
 """Milliseconds. A caller that called within this time may call again."""
 LOOKS, AGAIN_SECONDS = 10, 0.5
-"""How often, and after how many seconds, the broker is asked again for deleted queues: the management API may list them
-a little longer."""
+"""How many times, and how many seconds apart, the broker is asked whether deleted queues are gone: the management API
+may list them a little longer."""
 
 LEFT = "was not deleted: it got a message, it has a consumer, or this user may not delete it. Try again"
 UNKNOWN = "may still exist: the broker did not answer. Try again"
@@ -137,22 +136,22 @@ class Retirement:
     version: ServiceMajor
     retired: bool
     reasons: list[Obstacle]
-    """The reasons against it; for a version that was retired by force, the ignored ones."""
+    """The obstacles; after a forced retirement, those that were ignored."""
     queues: list[str]
-    """Deleted together with the version."""
+    """The queues that are deleted with the version."""
     warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Retiring:
-    """`listed` gives every queue of the broker, or None if the broker does not tell."""
+    """`listed` returns every queue of the broker, or None if the broker does not list them."""
 
     pictures: CurrentPicture
     broker: Callable[[], Broker]
     listed: Callable[[], Awaitable[Sequence[QueueStats] | None]]
     clock: Clock
 
-    async def look(self, version: ServiceMajor, quiet_ms: int = QUIET_MS) -> Retirement:
+    async def look(self, version: ServiceMajor, quiet_ms: int) -> Retirement:
         picture = await self.pictures.now()
         if picture.stale:
             raise Unreachable("the registry does not answer, so the users of the version are unknown: try again")
@@ -162,8 +161,7 @@ class Retiring:
         if not figures and (service is None or version.major not in service.majors):
             raise _unknown(version, service)
         exact = await self._connected().stats([each.queue for each in figures])
-        with asking():
-            callers = await self.pictures.registry.callers(version.service)
+        callers = await self.pictures.registry.callers(version.service)
         since = _now_ms(picture, self.clock) - quiet_ms
         reasons = [
             *of_instances(version.major, service),
@@ -179,16 +177,14 @@ class Retiring:
         found = await self.look(version, quiet_ms)
         if any(not (force and reason.forcible) for reason in found.reasons):
             return found
-        with asking():
-            free = await self.pictures.registry.retire(version.service, version.major)
+        free = await self.pictures.registry.retire(version.service, version.major)
         if not free:
             late = Obstacle("instances", version.topic, "an instance has registered meanwhile")
             return Retirement(version, False, [*found.reasons, late], found.queues)
-        left = await self.delete(found.queues)
-        with asking():
-            for known in await self.pictures.registry.subscriptions(version.service):
-                if known.major == version.major and not left:
-                    await self.pictures.registry.unsubscribed(version.service, known)
+        left = [Obstacle("messages", name, why) for name, why in (await self.delete(found.queues)).items()]
+        for known in await self.pictures.registry.subscriptions(version.service):
+            if known.major == version.major and not left:
+                await self.pictures.registry.unsubscribed(version.service, known)
         return Retirement(version, not left, [*found.reasons, *left], found.queues, found.warning)
 
     async def every_queue(self) -> Sequence[QueueStats]:
@@ -199,32 +195,28 @@ class Retiring:
             )
         return found
 
-    async def delete(self, queues: list[str]) -> list[Obstacle]:
-        """Delete those that are empty and unused. Returns why others stay."""
+    async def delete(self, queues: list[str]) -> dict[str, str]:
+        """Deletes the queues that are empty and unused. Returns LEFT or UNKNOWN for each queue that stays."""
         await self._connected().withdraw(Topology(queues=tuple(Queue(name, ()) for name in queues)))
         own = [name for name in queues if not name.endswith(".results")]
-        there, unknown = await self._look_after(own)
         for _ in range(LOOKS - 1):
-            if not unknown:
-                break
+            if UNKNOWN not in (left := await self._left(own)).values():
+                return left
             await asyncio.sleep(AGAIN_SECONDS)
-            there, unknown = await self._look_after(own)
-        return [
-            Obstacle("messages", name, LEFT if name in there else UNKNOWN) for name in own if name in there | unknown
-        ]
+        return await self._left(own)
 
-    async def _look_after(self, queues: list[str]) -> tuple[set[str], set[str]]:
-        """The queues that exist, and those for which that is unknown. The broker gives no figures of queues that do
-        not exist, and of those that do not answer in time. For these the list decides, if there is one."""
+    async def _left(self, queues: list[str]) -> dict[str, str]:
+        """The broker has no figures for a missing queue, nor for one that does not answer in time; the listing, if
+        there is one, tells the two apart."""
         listed = await self.listed()
         there = {each.queue for each in await self._connected().stats(queues) if each.ready is not None}
-        names_listed = set(queues) if listed is None else {each.queue for each in listed}
-        return there, {name for name in queues if name in names_listed and name not in there}
+        maybe = set(queues) if listed is None else there | {each.queue for each in listed}
+        return {name: LEFT if name in there else UNKNOWN for name in queues if name in maybe}
 
     def _connected(self) -> Broker:
         broker = self.broker()
         if not broker.state.consuming:
-            raise Unreachable(broker.state.fault or "the connection to the broker is not ready: try again in a moment")
+            raise not_ready(broker.state)
         return broker
 
 
@@ -235,8 +227,8 @@ def version_of(address: Address) -> ServiceMajor:
 
 
 def _now_ms(picture: Snapshot, clock: Clock) -> int:
-    """By the registry's clock, which also dates the callers: a ready instance was seen seconds ago. This machine's
-    clock may be wrong."""
+    """Now by the registry's clock, which also dates the callers: a ready instance was last seen only seconds ago. This
+    machine's clock may be wrong."""
     seen = [i.last_seen_ms for s in picture.services.values() for i in s.instances if i.state is State.READY]
     return max(seen, default=clock.mesh_ms())
 
@@ -258,12 +250,9 @@ def _unknown(version: ServiceMajor, service: ServiceRecord | None) -> Exception:
     return refuse(Code.NO_SUCH_VERSION, f"{version.service} has no v{version.major}; it has {there}")
 
 
-PREFIX = "/v1/retire/"
-
-
-async def answer(retiring: Retiring, request: HttpRequest, path: str, quiet_for: str | None) -> HttpResponse:
-    version = version_of(address_of(unquote(path.removeprefix(PREFIX))))
-    if request.method in (b"GET", b"HEAD"):
+async def answer(retiring: Retiring, request: HttpRequest, address: str, quiet_for: str | None) -> HttpResponse:
+    version = version_of(address_of(address))
+    if request.method in READS:
         return as_json(_body(await retiring.look(version, _quiet_ms(quiet_for))))
     if request.method != b"POST":
         return method_not_allowed(
@@ -274,16 +263,17 @@ async def answer(retiring: Retiring, request: HttpRequest, path: str, quiet_for:
     if not isinstance(force, bool):
         raise refuse(Code.BAD_REQUEST, "force: give true or false")
     outcome = await retiring.retire(version, _quiet_ms(said.get("quietFor")), force=force)
-    return as_json(_body(outcome)) if outcome.retired else _conflict(outcome)
+    if outcome.retired:
+        return as_json(_body(outcome))
+    why = "; ".join(reason.detail for reason in outcome.reasons)
+    return problem(409, "Still in use", f"{version.topic} is not retired: {why}", **_body(outcome))
 
 
 def _quiet_ms(given: Any) -> int:
     if given is None:
         return QUIET_MS
-    try:
+    with refusing(Code.BAD_REQUEST, "quietFor"):
         return read_duration_ms(given)
-    except ValueError as error:
-        raise refuse(Code.BAD_REQUEST, f"quietFor: {error}") from error
 
 
 def _body(outcome: Retirement) -> dict[str, Any]:
@@ -297,8 +287,3 @@ def _body(outcome: Retirement) -> dict[str, Any]:
         "queues": outcome.queues,
         "warning": outcome.warning,
     }
-
-
-def _conflict(outcome: Retirement) -> HttpResponse:
-    why = "; ".join(reason.detail for reason in outcome.reasons)
-    return problem(409, "Still in use", f"{outcome.version.topic} is not retired: {why}", **_body(outcome))

@@ -1,24 +1,20 @@
 """Route policies in the control API. Every sidecar applies a change within 2 s."""
 
-from urllib.parse import unquote
-
 from meshq.control import bodies
 from meshq.control.errors import NotThere
-from meshq.control.pictures import CurrentPicture, asking
-from meshq.core.errors import Code, refuse
+from meshq.control.pictures import CurrentPicture
+from meshq.core.errors import Code, refusing
 from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed
-from meshq.core.names import BadName, check_service
-from meshq.core.policy_parsing import BadPolicy, doubts, parse_policy, policy_as_json
+from meshq.core.names import check_service
+from meshq.core.policy_parsing import doubts, parse_policy, policy_as_json
 from meshq.ports import Clock
 
-PREFIX = "/v1/routes/"
 DOUBTS = b"Meshq-Doubts"
 
 
 async def answer(
-    pictures: CurrentPicture, clock: Clock, request: HttpRequest, path: str, *, dry_run: bool = False
+    pictures: CurrentPicture, clock: Clock, request: HttpRequest, service: str, *, dry_run: bool
 ) -> HttpResponse:
-    service = unquote(path.removeprefix(PREFIX))
     if request.method == b"PUT":
         return await _put(pictures, clock, service, bodies.read(request), dry_run)
     if request.method not in (b"GET", b"HEAD", b"DELETE"):
@@ -26,8 +22,7 @@ async def answer(
     checked(service)
     policy = (await pictures.now()).policies.get(service)
     if request.method == b"DELETE":
-        with asking():
-            await pictures.registry.put_policy(service, None)
+        await pictures.registry.put_policy(service, None)
     if policy is None:
         raise NotThere(f"{service} has no route policy: calls without a version go to its current major version")
     return HttpResponse(204, [], b"") if request.method == b"DELETE" else as_json(policy_as_json(policy))
@@ -36,13 +31,10 @@ async def answer(
 async def _put(pictures: CurrentPicture, clock: Clock, service: str, data: object, dry_run: bool) -> HttpResponse:
     checked(service)
     picture = await pictures.now()
-    try:
+    with refusing(Code.BAD_REQUEST, f"the policy of {service}"):
         policy = parse_policy(service, data, now_ms=clock.mesh_ms(), before=picture.policies.get(service))
-    except BadPolicy as bad:
-        raise refuse(Code.BAD_REQUEST, f"the policy of {service}: {bad}") from bad
     if not dry_run:
-        with asking():
-            await pictures.registry.put_policy(service, policy)
+        await pictures.registry.put_policy(service, policy)
     known = picture.services.get(service)
     response = as_json(policy_as_json(policy))
     if doubtful := doubts(policy, known.majors if known is not None else ()):
@@ -52,7 +44,5 @@ async def _put(pictures: CurrentPicture, clock: Clock, service: str, data: objec
 
 def checked(service: str) -> str:
     """Returns the name. Raises Refused."""
-    try:
+    with refusing(Code.BAD_ADDRESS):
         return check_service(service)
-    except BadName as error:
-        raise refuse(Code.BAD_ADDRESS, str(error)) from error

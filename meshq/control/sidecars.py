@@ -1,5 +1,5 @@
-"""Questions to the admin ports of many sidecars at once. What a sidecar says is only believed where it is as expected:
-any service can register an address, and answer there whatever it likes."""
+"""Queries the admin ports of many sidecars at once. Answers must be validated: any service can register an address, and
+answer there whatever it likes."""
 
 import asyncio
 import json
@@ -16,13 +16,13 @@ AskHost = Callable[[str, int, HttpRequest, float], Awaitable[HttpResponse | Fail
 AT_ONCE = 100
 ANSWER_SECONDS = 5.0
 ALL_SECONDS = 15.0
-"""For one sidecar, and for all."""
+"""The timeouts for one sidecar, and for all of them together."""
 LARGEST_FIGURE = 1e15
-"""Milliseconds of 30,000 years."""
+"""About 30,000 years in milliseconds."""
 
 
 def reachable(picture: Snapshot) -> list[Instance]:
-    """Those whose sidecars can be asked."""
+    """The instances whose sidecars can be queried."""
     return [
         instance
         for service in picture.services.values()
@@ -38,13 +38,13 @@ def name_of(instance: Instance) -> str:
 async def ask_all(
     ask: AskHost, instances: Iterable[Instance], target: str, headers: Callable[[Instance], Headers] = lambda _: []
 ) -> dict[str, Any]:
-    """Name of the instance -> the JSON of its answer; those that gave none are missing."""
+    """Instance name -> the JSON of its answer. Instances that did not answer are left out."""
     found: dict[str, Any] = {}
     room = asyncio.Semaphore(AT_ONCE)
 
     async def ask_one(instance: Instance) -> None:
         endpoint = instance.endpoints[ADMIN]
-        with suppress(Exception):  # whatever one instance says, the others are heard
+        with suppress(Exception):  # one bad instance must not spoil the other answers
             place = urlsplit(f"//{endpoint}")
             fields = [(b"Host", endpoint.encode()), *headers(instance)]
             request = HttpRequest(b"GET", target.encode(), fields, None)
@@ -65,5 +65,5 @@ def has_fields(record: Mapping[str, Any], fields: Mapping[str, tuple[type, ...]]
 
 
 def _is_of(value: Any, types: tuple[type, ...]) -> bool:
-    """JSON has figures with which nobody can reckon, NaN for instance."""
+    """Also rejects NaN, infinities and huge numbers, all of which json.loads accepts."""
     return type(value) in types and (type(value) not in (int, float) or abs(value) < LARGEST_FIGURE)

@@ -5,15 +5,14 @@ uses any more still collects events.
 """
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
-from urllib.parse import unquote
 
 from meshq.control.errors import InTheWay, NotThere
 from meshq.control.pictures import CurrentPicture, asking
 from meshq.core import names
-from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
+from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
 from meshq.core.instances import Snapshot, State
 from meshq.core.known_subscriptions import Known
 from meshq.core.subscriptions import Mode, queues
@@ -21,18 +20,18 @@ from meshq.core.topology import is_broadcast, subscription_of
 from meshq.ports import Broker, QueueStats
 
 ACTIVE, WAITING, ABANDONED = "active", "waiting", "abandoned"
-"""Active: it has a consumer. Waiting: the instances that have it take nothing now. Abandoned: the service runs, and no
-instance has it."""
+"""Active: the subscription has a consumer. Waiting: the instances that have it consume nothing now. Abandoned: the
+service runs, but no instance has the subscription."""
 
 
 class SubscriptionState(NamedTuple):
-    """One subscription of one topic. `known` None: an older version of meshq made it, so the registry does not know
-    it."""
+    """One subscription of one topic. `known` is None if the registry does not know it, because an older version of
+    meshq made it."""
 
     topic: str
     name: str
     known: Known | None
-    queues: tuple[QueueStats, ...]
+    queues: Sequence[QueueStats]
     state: str
 
     @property
@@ -44,39 +43,43 @@ class SubscriptionState(NamedTuple):
     def consumers(self) -> int | None:
         return _consumers(self.queues)
 
+    @property
+    def is_used(self) -> bool:
+        """Whether an instance consumes the subscription, or still reports it."""
+        return self.state == ACTIVE or (self.state == WAITING and self.known is not None and not self.known.unwanted)
+
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionList:
-    """`listed` gives every queue of the broker, or None if the broker does not tell."""
+    """`listed` returns every queue of the broker, or None if the broker does not list them."""
 
     pictures: CurrentPicture
     broker: Callable[[], Broker]
     listed: Callable[[], Awaitable[Sequence[QueueStats] | None]]
 
     async def rows(self, service: str | None) -> list[dict[str, Any]]:
-        """JSON of `meshq subscriptions`, by event. `service` None: of every service."""
+        """The JSON of `meshq subscriptions`, sorted by event. A `service` of None means all services."""
         found = [_row(each) for each in await self._find(service)]
         return sorted(found, key=lambda row: (row["event"] is None, row["event"] or "", row["topic"], row["name"]))
 
     async def look(self, service: str, name: str) -> dict[str, Any]:
-        """What `remove` would do. `dropped` is None where the broker does not tell. Raises NotThere, InTheWay."""
+        """A dry run of `remove`. `dropped` is None if the broker does not report it. Raises NotThere, InTheWay."""
         figures = {queue.queue: queue.ready for each in await self._unused(service, name) for queue in each.queues}
         known = [ready for ready in figures.values() if ready is not None]
         dropped = sum(known) if len(known) == len(figures) else None
         return {"service": service, "name": name, "queues": sorted(figures), "dropped": dropped}
 
     async def remove(self, service: str, name: str) -> dict[str, Any]:
-        """For every major version that does not consume it. Raises NotThere, InTheWay."""
+        """Removes the subscription from every major version that does not use it. Raises NotThere, InTheWay."""
         free = await self._unused(service, name)
         gone = sorted({queue.queue for each in free for queue in each.queues})
         broker = self.broker()
         dropped = sum([await broker.delete(queue) or 0 for queue in gone])
         if consumed := await broker.stats(gone):
             raise InTheWay(f"{consumed[0].queue} has a consumer again: try again when it has none")
-        with asking():
-            for each in free:
-                if each.known is not None:
-                    await self.pictures.registry.unsubscribed(service, each.known)
+        for each in free:
+            if each.known is not None:
+                await self.pictures.registry.unsubscribed(service, each.known)
         return {"service": service, "name": name, "queues": gone, "dropped": dropped}
 
     async def _unused(self, service: str, name: str) -> list[SubscriptionState]:
@@ -85,7 +88,7 @@ class SubscriptionList:
         if not found:
             others = ", ".join(sorted({each.name for each in there})) or "none"
             raise NotThere(f"{service} has no subscription {name!r}; it has: {others}")
-        free = [each for each in found if each.state == ABANDONED or not (each.consumers or _is_held(each))]
+        free = [each for each in found if not each.is_used]
         if not free:
             raise InTheWay(
                 f"instances of {found[0].topic} have {name}: remove it from their settings (MESHQ_SUBSCRIBE), or have the app delete it "
@@ -94,7 +97,8 @@ class SubscriptionList:
         return free
 
     async def queues(self, services: Iterable[str]) -> list[str]:
-        """The queues of the registry's subscriptions, without broadcasts, for a broker that lists none."""
+        """The queues of the registry's subscriptions, without broadcasts, for a broker that does not list its
+        queues."""
         return [queue for topic, known in await self._known(services) for queue in _queues(topic, known)]
 
     async def _known(self, services: Iterable[str]) -> list[tuple[str, Known]]:
@@ -112,16 +116,21 @@ class SubscriptionList:
         known = await self._known(sorted(services))
         there = {queue for queue in listed if _service(queue) in services}
         there.update(queue for topic, each in known for queue in _queues(topic, each))
-        # The list is some seconds old, but the queue must have no consumer now.
+        # The listing is a few seconds old, so a queue without consumers is checked again.
         sure = {queue for queue in there & listed.keys() if listed[queue].consumers or is_broadcast(queue)}
         exact = await self.broker().stats(sorted(there - sure))
         by_name: defaultdict[tuple[str, str], list[QueueStats]] = defaultdict(list)
         for figures in [*(listed[queue] for queue in sure), *exact]:
             if of := subscription_of(figures.queue):
                 by_name[of].append(figures)
-        found = [_found(topic, each.subscription.name, each, by_name, picture) for topic, each in known]
-        remembered = {(each.topic, each.name) for each in found}
-        return found + [_found(*of, None, by_name, picture) for of in list(by_name) if of not in remembered]
+        remembered = {(topic, each.subscription.name) for topic, each in known}
+        every: list[tuple[str, str, Known | None]] = [(topic, each.subscription.name, each) for topic, each in known]
+        every += [(topic, name, None) for topic, name in by_name if (topic, name) not in remembered]
+        found = []
+        for topic, name, each in every:
+            own = by_name[topic, name]
+            found.append(SubscriptionState(topic, name, each, own, _state(topic, each, _consumers(own), picture)))
+        return found
 
 
 def _queues(topic: str, known: Known) -> list[str]:
@@ -131,17 +140,6 @@ def _queues(topic: str, known: Known) -> list[str]:
 def _service(queue: str) -> str:
     of = subscription_of(queue)
     return "" if of is None else names.parse_topic(of[0])[0]
-
-
-def _found(
-    topic: str,
-    name: str,
-    known: Known | None,
-    by_name: Mapping[tuple[str, str], Sequence[QueueStats]],
-    picture: Snapshot,
-) -> SubscriptionState:
-    found = tuple(by_name.get((topic, name), ()))
-    return SubscriptionState(topic, name, known, found, _state(topic, known, _consumers(found), picture))
 
 
 def _state(topic: str, known: Known | None, consumers: int | None, picture: Snapshot) -> str:
@@ -158,12 +156,8 @@ def _state(topic: str, known: Known | None, consumers: int | None, picture: Snap
     return WAITING
 
 
-def _is_held(found: SubscriptionState) -> bool:
-    return found.state == WAITING and found.known is not None and not found.known.unwanted
-
-
 def _consumers(figures: Sequence[QueueStats]) -> int | None:
-    """An instance consumes every queue of an ordered subscription, but only its own of a broadcast."""
+    """An instance consumes every queue of an ordered subscription, but only its own queue of a broadcast."""
     counts = [each.consumers for each in figures if each.consumers is not None]
     if not counts or len(counts) < len(figures):
         return None
@@ -185,14 +179,12 @@ def _row(found: SubscriptionState) -> dict[str, Any]:
     }
 
 
-PREFIX = "/v1/subscriptions/"
-
-
-async def answer(subscriptions: SubscriptionList, request: HttpRequest, path: str) -> HttpResponse:
-    service, slash, name = unquote(path.removeprefix(PREFIX)).partition("/")
+async def answer(subscriptions: SubscriptionList, request: HttpRequest, below: str) -> HttpResponse:
+    """`below` is the path after `/v1/subscriptions/`."""
+    service, slash, name = below.partition("/")
     if not (service and slash and name) or "/" in name:
         return no_such_path("here are /v1/subscriptions and /v1/subscriptions/<service>/<name>")
-    if request.method in (b"GET", b"HEAD"):
+    if request.method in READS:
         return as_json(await subscriptions.look(service, name))
     if request.method != b"DELETE":
         return method_not_allowed(

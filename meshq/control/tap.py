@@ -1,9 +1,9 @@
 """Messages as they pass: `GET /v1/tap?tap=<name>`, for `meshq tap`.
 
-Each answer has what the sidecars saw since the last question with that name, which the client makes up. The rest of the
+Each answer has what the sidecars saw since the last request with that name, which the client chooses. The rest of the
 query says which messages are wanted (core/tap.py): `of=orders@2`, `of=payments.settled`, `status=5xx`, `slow=500ms`,
-`failed=true`, `payload=true`. Messages are in the order in which they ended, within an answer as from one to the next.
-A tap that nobody asks about any more ends by itself.
+`failed=true`, `payload=true`. Messages are in the order in which they ended, within an answer and across answers. A tap
+that is no longer polled ends by itself.
 """
 
 import hmac
@@ -13,19 +13,18 @@ from types import NoneType
 from typing import Any
 from urllib.parse import urlencode
 
-from meshq.control.pictures import CurrentPicture, asking
+from meshq.control.pictures import CurrentPicture
 from meshq.control.sidecars import AskHost, ask_all, has_fields, name_of, reachable
-from meshq.core.errors import Code, refuse
+from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import Headers
 from meshq.core.instances import Instance
 from meshq.core.message import is_id
 from meshq.core.tap import MOST, permit, read_wanted
 from meshq.core.views import timestamp
-from meshq.ports import Clock
+from meshq.ports import Announced, Clock
 
-PATH = "/v1/tap"
 MOST_ASKED = 100
-"""Instances. Of a larger mesh these are a sample."""
+"""The most instances that are asked. In a larger mesh they are a sample."""
 PERMIT_MS = 120_000
 
 _MAYBE = (str, NoneType)
@@ -46,7 +45,7 @@ _FIELDS: dict[str, tuple[type, ...]] = {
 
 
 class Taps:
-    """Every service gets a token of its own: with another's it could read that one's messages."""
+    """Each service gets its own token, because a shared one would let it read other services' messages."""
 
     def __init__(self, ask: AskHost, pictures: CurrentPicture, clock: Clock) -> None:
         self._ask = ask
@@ -57,15 +56,13 @@ class Taps:
         """Service -> until when its sidecars accept the token, mesh time."""
 
     async def next(self, query: Mapping[str, str]) -> dict[str, Any]:
-        """Raises Refused, Unreachable."""
+        """Raises Refused, Unreachable, RegistryAway."""
         if not is_id(query.get("tap", "")):
             raise refuse(Code.BAD_REQUEST, "tap: give this tap a name of your own, of letters and digits")
-        try:
+        with refusing(Code.BAD_REQUEST):
             wanted = read_wanted(query)
-        except ValueError as error:
-            raise refuse(Code.BAD_REQUEST, str(error)) from error
         there = reachable(await self._pictures.now())
-        # Those that handle the messages come first, and of the others always the same.
+        # The tapped service's instances come first; the id keeps the sample of the others stable.
         there.sort(key=lambda instance: (instance.service != wanted.name, instance.id))
         asked = there[:MOST_ASKED]
         await self._permit({instance.service for instance in asked})
@@ -91,9 +88,9 @@ class Taps:
         now = self._clock.mesh_ms()
         due = sorted(name for name in services if self._permitted.get(name, 0) < now + PERMIT_MS // 2)
         if due:
-            with asking():
-                until = now + PERMIT_MS
-                await self._pictures.registry.permit([permit(name, self._token(name), until) for name in due])
+            until = now + PERMIT_MS
+            permits = [permit(name, self._token(name), until) for name in due]
+            await self._pictures.registry.announce(Announced.PERMITS, permits)
             self._permitted |= dict.fromkeys(due, until)
 
     def _token(self, service: str) -> str:
@@ -129,8 +126,7 @@ def _is_part(found: Mapping[str, Any]) -> bool:
 
 
 def _told_by(instance: Instance, messages: Sequence[Any]) -> list[dict[str, Any]]:
-    known = filter(_is_message, messages)
     return [
         {**{name: each[name] for name in _FIELDS}, "from": each["from"] or instance.service, "by": name_of(instance)}
-        for each in known
+        for each in filter(_is_message, messages)
     ]

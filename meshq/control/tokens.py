@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 
 MIN_SECRET = 16
-"""Characters. An attacker with a token can try secrets as fast as he can compute."""
+"""Characters. An attacker with one token can guess secrets offline."""
 
 
 def parse_secrets(text: str) -> tuple[str, ...]:
@@ -21,7 +21,8 @@ def parse_secrets(text: str) -> tuple[str, ...]:
 
 
 class Tokens:
-    """The first of `secrets` makes tokens, all are accepted. Without one no container can register."""
+    """The first of `secrets` makes tokens; tokens of all secrets are accepted. Without a secret no container can
+    register."""
 
     def __init__(self, mesh: str, secrets: Sequence[str]) -> None:
         self._mesh = mesh
@@ -36,7 +37,7 @@ class Tokens:
         return _token(self._secrets[0], self._mesh, service)
 
     def is_good(self, service: str, given: bytes) -> bool:
-        # All are compared, so that the time tells nothing.
+        # Compares with every secret, so that the timing reveals nothing.
         matches = [hmac.compare_digest(_token(s, self._mesh, service).encode(), given) for s in self._secrets]
         return any(matches)
 

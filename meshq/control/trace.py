@@ -1,14 +1,13 @@
-"""The way of one message: `GET /v1/trace/<id>`, for `meshq trace` and the dashboard.
+"""The path of one message: `GET /v1/trace/<id>`, for `meshq trace` and the dashboard.
 
-Every sidecar is asked what it remembers of the message (core/journal.py), the dead letters are looked through, and the
-broker says how its queue is. `compose` makes one story of that; it does no I/O.
+The sources are every sidecar's journal (core/journal.py), the dead letters, and the broker's queue statistics.
+`compose` merges them into one timeline, without I/O.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import NoneType
 from typing import Any, NamedTuple
-from urllib.parse import unquote
 
 from meshq.control import SERVICE
 from meshq.control.dead.letters import DeadLetters
@@ -17,15 +16,12 @@ from meshq.control.errors import NotThere, Unreachable
 from meshq.control.sidecars import AskHost, ask_all, has_fields, name_of, reachable
 from meshq.core.dead import LOST_TOPIC
 from meshq.core.errors import Code, Refused, refuse
-from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed
 from meshq.core.instances import Snapshot
 from meshq.core.journal import SHORTEST_ID, Journal, is_meant
 from meshq.core.message import is_id
 from meshq.core.units import counted
 from meshq.core.views import timestamp
 from meshq.ports import Clock
-
-PREFIX = "/v1/trace/"
 
 Step = dict[str, Any]
 Rows = Sequence[Mapping[str, Any]]
@@ -34,7 +30,7 @@ Rows = Sequence[Mapping[str, Any]]
 class Answers(NamedTuple):
     steps: list[Step]
     silent: list[str]
-    """Who did not answer."""
+    """The instances that did not answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +66,7 @@ class Traces:
         return {**compose(found, steps, letters, queues, self.clock.mesh_ms()), "silent": told.silent}
 
     async def _told(self, ident: str) -> Answers:
-        """What the sidecars know, and this process."""
+        """The steps that the sidecars and this process remember."""
         own = self.journal.steps(ident, self.clock.monotonic(), self.clock.mesh_ms())
         steps: list[Step] = [{**step, "by": SERVICE} for step in own]
         asked = reachable(await self.picture())
@@ -84,7 +80,7 @@ class Traces:
         return Answers(steps, sorted(silent))
 
     async def _letters(self, ident: str, told: Answers) -> list[dict[str, Any]]:
-        """Its dead letters, where it can have some."""
+        """The message's dead letters, from the topics that can have any."""
         sent = [step for step in told.steps if step["step"] == "sent"]
         if sent and not any(step["durable"] for step in sent):
             return []
@@ -105,7 +101,7 @@ class Traces:
 
 
 NO_LETTERS = (Code.UNKNOWN_SERVICE, Code.BAD_REQUEST)
-"""What is said of a topic without dead letters, and of one that cannot be."""
+"""The errors for a topic without a dead-letter queue, and for a malformed topic."""
 
 _TEXT, _FIGURE, _FLAG = (str,), (int, float), (bool,)
 _MAYBE_FIGURE, _MAYBE_TEXT, _CODE = (*_FIGURE, NoneType), (*_TEXT, NoneType), (int, str, NoneType)
@@ -133,7 +129,7 @@ _FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
     "fetched": _OF_TOPIC,
     "record": {"id": _TEXT, "at": (int,), "status": _TEXT, "code": _CODE, "reason": _MAYBE_TEXT},
 }
-"""What is read of each step. Others, of later versions, are left out."""
+"""Kind of step -> the fields that are read. Other kinds, from later versions of meshq, are ignored."""
 
 
 def _is_known(step: Step) -> bool:
@@ -142,7 +138,7 @@ def _is_known(step: Step) -> bool:
 
 
 def _whole(ident: str) -> str:
-    """The id of the message itself, of which this may be the callback."""
+    """The id of the original message, if `ident` is the id of its callback."""
     return ident.removesuffix("-callback").removesuffix("-failed")
 
 
@@ -156,13 +152,13 @@ def _unknown(ident: str, silent: list[str]) -> str:
 
 
 _PAST = ("sent", "spooled", "result", "replayed", "waited", "repeated", "tried", "dead", "left")
-"""What happened, in this order where it was in the same millisecond. Other steps say what is so now."""
+"""The steps that record the past, in their order within one millisecond. Other steps describe the present."""
 _STATES = ("dead", "failed", "running", "fetched", "retrying", "waiting", "done")
-"""Those that need somebody come first: of an event the worst of its subscribers' counts."""
+"""The most urgent first. An event has the most urgent state among its subscribers."""
 
 
 class _End(NamedTuple):
-    """What became of it at one service."""
+    """The message's outcome at one service."""
 
     state: str
     text: str
@@ -174,7 +170,7 @@ class _Known(NamedTuple):
     letters: Rows
     """Dead letters in full."""
     queues: Rows
-    """Of `/v1/queues`."""
+    """The rows of `/v1/queues`."""
     now_ms: int
 
     @property
@@ -187,8 +183,8 @@ class _Known(NamedTuple):
 
 
 def compose(ident: str, told: Sequence[Step], letters: Rows, queues: Rows, now_ms: int) -> dict[str, Any]:
-    """`state` is one of _STATES, and `now` says it in words; so does the `text` of each of the `steps`, which are in
-    order."""
+    """The JSON of a trace. `state` is one of _STATES, and `now` describes it. `steps` are in order, each with a
+    `text`."""
     known = _Known(ident, told, letters, queues, now_ms)
     sent, past = known.sent, known.past
     ends = sorted(_ends(known), key=lambda end: _STATES.index(end.state))
@@ -208,22 +204,21 @@ def compose(ident: str, told: Sequence[Step], letters: Rows, queues: Rows, now_m
 
 
 def _place(step: Step) -> tuple[bool, int, int]:
-    """It was sent before all else, whatever the clocks of two machines say."""
+    """The sort key. `sent` always comes first, because the clocks of two machines may differ."""
     return step["step"] != "sent", step["at"], _PAST.index(step["step"])
 
 
 def _shown(step: Step, ident: str) -> dict[str, Any]:
     said: dict[str, Any] = {"at": timestamp(step["at"]), "seconds": step.get("seconds"), "step": step["step"]}
     more: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "then") if name in step}
-    text = _of_callback(step) if step["id"] != ident and step["step"] == "tried" else _text(step)
-    return {**said, "by": step["by"] or None, **more, "text": text}
+    return {**said, "by": step["by"] or None, **more, "text": _text(step, ident)}
 
 
 def _waits(past: Iterable[Step], ident: str) -> Iterable[Step]:
-    """The times that it lay in a queue, each until an instance gave it to its app. How long it was a dead letter is no
-    such time."""
+    """A `waited` step for each stay in a queue, until an instance gave the message to its app. Time spent as a dead
+    letter does not count."""
     since: dict[str, tuple[int, int]] = {}
-    """Topic -> replays, and when it came into the queue again."""
+    """Topic -> the number of replays, and when the message re-entered the queue."""
     for step in past:
         if step["step"] == "replayed":
             since = {topic: (replays + 1, step["at"]) for topic, (replays, _) in since.items()}
@@ -237,7 +232,7 @@ def _waits(past: Iterable[Step], ident: str) -> Iterable[Step]:
         began = min(began, step["at"])
         seconds = (step["at"] - began) / 1000
         yield {"id": ident, "step": "waited", "at": began, "seconds": seconds, "by": "", "topic": topic}
-        # An attempt may fail in its first millisecond, and the next wait comes after it in any case.
+        # An attempt may fail within its first millisecond; the next wait must still sort after it.
         since[topic] = replays, max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
 
 
@@ -254,28 +249,23 @@ _UNSTARTED = {
     "refused": "not started; its caller was told why",
     "expired": "not started, because its time was over",
 }
+_TEXTS = {
+    "spooled": "kept in the sender's spool until the broker takes it",
+    "result": "the result came back: {detail}",
+    "replayed": "an operator replayed it",
+    "waited": "waited in the queue",
+    "repeated": "not handled again, because {detail}",
+    "dead": "dead: {detail}",
+    "left": "sent on to {detail}",
+}
 
 
-def _text(step: Step) -> str:
-    match step["step"]:
-        case "sent":
-            return _of_sender(step)
-        case "spooled":
-            return "kept in the sender's spool until the broker takes it"
-        case "result":
-            return f"the result came back: {step['detail']}"
-        case "replayed":
-            return "an operator replayed it"
-        case "waited":
-            return "waited in the queue"
-        case "repeated":
-            return f"not handled again, because {step['detail']}"
-        case "dead":
-            return f"dead: {step['detail']}"
-        case "left":
-            return f"sent on to {step['detail']}"
-        case _:
-            return _of_attempt(step)
+def _text(step: Step, ident: str) -> str:
+    if step["step"] == "sent":
+        return _of_sender(step)
+    if step["step"] == "tried":
+        return _of_attempt(step) if step["id"] == ident else _of_callback(step)
+    return _TEXTS[step["step"]].format_map(step)
 
 
 def _of_sender(step: Step) -> str:
@@ -302,7 +292,7 @@ def _of_callback(step: Step) -> str:
 
 
 def _ends(known: _Known) -> list[_End]:
-    """At least one."""
+    """The outcomes at each service; never empty."""
     last: dict[str, Step] = {}
     for step in known.past:
         if step["step"] in ("tried", "dead", "repeated", "left") and step["id"] == known.id:
@@ -330,7 +320,7 @@ def _of_holder(step: Step) -> _End:
 
 
 def _of_last(step: Step, known: _Known) -> _End:
-    """`step` is the last that is known of it at this service."""
+    """`step` is the message's last known step at this service."""
     then = step.get("then")
     if step["step"] == "left":
         return _End("done", f"out of the mesh's sight: it was sent on to {step['detail']}")
@@ -338,7 +328,7 @@ def _of_last(step: Step, known: _Known) -> _End:
         return _End("done", f"its dead letter of {step['topic']} is gone: it was replayed or dropped")
     if step["step"] == "repeated" or then in ("done", "answered"):
         return _End("done", f"{step['by']} has handled it")
-    if then == "again" and step["again"] > known.now_ms:
+    if then == "again" and (step["again"] or 0) > known.now_ms:
         return _End("retrying", f"{step['topic']} gets it again at {timestamp(step['again'])}")
     if then in ("again", "put-back"):
         return _End("waiting", _in_queue(step["topic"], known))
@@ -346,7 +336,7 @@ def _of_last(step: Step, known: _Known) -> _End:
 
 
 def _unseen(known: _Known) -> _End:
-    """No instance is known to have had it."""
+    """The outcome of a message that no instance is known to have had."""
     record = next((step for step in known.told if step["step"] == "record" and step["status"] != "pending"), None)
     if record is not None:
         why = record["reason"] or f"answered with {record['code']}"
@@ -364,7 +354,7 @@ def _unseen(known: _Known) -> _End:
 
 
 def _in_queue(topic: str, known: _Known) -> str:
-    """What the broker says of where it waits."""
+    """Describes the queues in which the message may wait, with the broker's figures."""
     durable = known.sent is None or known.sent["durable"]
     kinds = ("work", "key", "event") if durable else ("call",)
     own = [row for row in known.queues if row["topic"] == topic and row["kind"] in kinds]
@@ -374,9 +364,3 @@ def _in_queue(topic: str, known: _Known) -> str:
 
 def _figure(figure: int | None) -> str:
     return "unknown" if figure is None else str(figure)
-
-
-async def answer(traces: Traces, request: HttpRequest, path: str) -> HttpResponse:
-    if request.method not in (b"GET", b"HEAD"):
-        return method_not_allowed(b"GET, HEAD", "the way of a message can only be read")
-    return as_json(await traces.find(unquote(path.removeprefix(PREFIX))))

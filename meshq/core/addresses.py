@@ -1,5 +1,5 @@
-"""IP addresses: which of them are one client, and which outside the mesh no request may reach (this machine, its local
-network, and the addresses at which clouds give away a machine's secrets)."""
+"""IP addresses: which belong to one client, and which are forbidden for requests that leave the mesh (loopback,
+link-local, and the metadata services of clouds)."""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -15,8 +15,8 @@ _HOLDING_V4 = tuple(map(ip_network, ("::/96", "64:ff9b::/96", "64:ff9b:1::/48"))
 
 
 def read_address(text: str) -> IPv4Address | IPv6Address:
-    """Programs that take IPv4 and IPv6 on one socket write ::ffff:192.0.2.7 for 192.0.2.7. Some load balancers write the port behind the
-    address of a client: 192.0.2.7:49152 or [2001:db8::7]:49152. Raises ValueError."""
+    """Parse an address. Dual-stack sockets write ::ffff:192.0.2.7 for 192.0.2.7, and some load balancers append the
+    client's port: 192.0.2.7:49152 or [2001:db8::7]:49152. Raises ValueError."""
     if text.startswith("["):
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:
@@ -27,7 +27,7 @@ def read_address(text: str) -> IPv4Address | IPv6Address:
 
 @lru_cache(maxsize=4096)
 def client_of(text: str) -> str:
-    """The client with this address. With IPv6, a client has a whole /64 of them."""
+    """The identity of the client at this address. An IPv6 client owns a whole /64."""
     try:
         address = read_address(text)
     except ValueError:
@@ -36,7 +36,7 @@ def client_of(text: str) -> str:
 
 
 def is_forbidden(address: str) -> bool:
-    """`address` is in digits. An IPv6 address that a gateway translates to IPv4 counts as that one too."""
+    """`address` is an IP literal. An IPv4 address embedded in an IPv6 address is checked too."""
     found = ip_address(address.partition("%")[0])
     return _is_forbidden(found) or any(map(_is_forbidden, _inside(found)))
 

@@ -1,19 +1,19 @@
-"""A call between the app that makes it and the mesh: its request becomes a Call (the called service, what crosses the
-mesh, how long the caller waits), and the mesh's answer becomes a response. The ways into the sidecar differ only in where
-the address and the target come from.
+"""Converts between HTTP and calls: an app's request becomes a Call (the called service, the content that crosses the
+mesh, the timeout), and the mesh's answer becomes a response. The sidecar's entry points differ only in where the
+address and the target come from.
 
 The `Meshq-*` fields are a caller's instructions to its own sidecar. Each parser takes the `control` of
 meshq.core.http.Carried, and raises Refused with `bad-header`, which names the field.
 
-The Prefer field (RFC 7240) is read for `respond-async` and `wait`. Preferences are wishes, so unknown or meaningless
-ones are ignored, and the first of two counts. The field itself is end-to-end and crosses the mesh unchanged."""
+The Prefer field (RFC 7240) is read for `respond-async` and `wait`. Unknown or malformed preferences are ignored, and
+the first of two duplicates counts. The field itself is end-to-end and crosses the mesh unchanged."""
 
 import re
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from meshq.core.errors import Code, refuse
+from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import (
     MAX_METHOD,
     Carried,
@@ -35,14 +35,14 @@ PATH_PREFIX = b"/v1/call/"
 
 
 class Durable(NamedTuple):
-    """The wishes for a durable call."""
+    """The options of a durable call."""
 
     delay: int = 0
     """Seconds before the delivery."""
     callback: bytes = b""
     """The path of the caller's app that gets the result."""
     wait: int = 0
-    """Seconds in which the caller still waits for the answer."""
+    """Seconds for which the caller waits for the answer anyway."""
 
 
 class Call(NamedTuple):
@@ -53,12 +53,12 @@ class Call(NamedTuple):
     """End-to-end fields, with a `traceparent` unless `needs_trace`."""
     body: bytes | None
     timeout_ms: int | None
-    """None: the caller sets none."""
+    """None: the caller set no timeout."""
     deadline_ms: int | None
     """The caller's own deadline, mesh time."""
     needs_trace: bool
     route: str = ""
-    """The way it came in, for metrics."""
+    """How the call reached the sidecar, for metrics."""
     key: str = ""
     priority: int | None = None
     """As in AMQP; None: the broker's default, the same as `normal`."""
@@ -67,11 +67,11 @@ class Call(NamedTuple):
     prefix: bytes = b""
     """`/v1/call/<address>` as the caller wrote it, if it called by path."""
     passed_on: bool = False
-    """The caller had received its idempotency key from another."""
+    """The caller did not choose the idempotency key, but received it with another request."""
 
 
 def without_content(call: Call) -> Call:
-    """What is left of a call when its message has its fields and its body."""
+    """The call without its fields and body, which its message now holds."""
     return Call(
         call.address, call.method, call.target, _NO_FIELDS, None, None, None, False, call.route, call.key, call.priority,
         call.durable,
@@ -87,11 +87,11 @@ def traced(call: Call, random: bytes) -> Headers:
 
 
 def as_response(message: Response | Fault, method: str) -> HttpResponse:
-    """`method` is that of the request on the wire."""
+    """`method` is the method of the request on the wire."""
     if isinstance(message, Fault):
         response = message.as_problem().as_response()
     else:
-        # The other sidecar has done this too, but nobody may speak as the mesh or frame our response.
+        # The other sidecar filtered the fields too, but no peer may forge mesh fields or frame our response.
         headers = carry_response(message.headers, keep_length=method == "HEAD" or message.status == 304)
         response = HttpResponse(message.status, headers, message.body)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
@@ -107,8 +107,8 @@ class PathAddress(NamedTuple):
 
 
 def split_path(target: bytes) -> PathAddress:
-    """`/v1/call/<address>/<path>?<query>` -> the address, the unchanged path for the app, and what stood before
-    that. Raises Refused."""
+    """`/v1/call/<address>/<path>?<query>` -> the address, the unchanged path for the app, and the prefix before that
+    path. Raises Refused."""
     rest = target[len(PATH_PREFIX) :]
     segment = rest.partition(b"?")[0].partition(b"/")[0]
     path = rest[len(segment) :]
@@ -128,10 +128,8 @@ def _address_in(segment: bytes) -> Address:
 
 def address_of(text: str) -> Address:
     """Raises Refused with `bad-address`."""
-    try:
+    with refusing(Code.BAD_ADDRESS):
         return parse_address(text)
-    except BadName as error:
-        raise refuse(Code.BAD_ADDRESS, str(error)) from error
 
 
 def read_call(
@@ -144,8 +142,8 @@ def read_call(
     *,
     plain: bool = False,
 ) -> Call:
-    """`prefix` is that of PathAddress. `carried` is the result of `carry`, if that ran before. `plain`: the caller
-    knows of no mesh, so its `Prefer` is for the app. Raises Refused."""
+    """`prefix` is `PathAddress.prefix`. `carried` is the result of `carry`, if that has run already. `plain`: the
+    caller is unaware of the mesh, so its `Prefer` is meant for the app. Raises Refused."""
     if len(request.method) > MAX_METHOD:
         raise refuse(Code.BAD_REQUEST, f"the method is longer than {MAX_METHOD} characters")
     headers, control, noted = carried or carry(request.headers)
@@ -174,7 +172,6 @@ def read_call(
 
 
 def _controlled(control: dict[bytes, bytes]) -> tuple[Selector | None, int | None, int | None, str, int | None]:
-    """What the fields for the mesh say of any call."""
     timeout_ms, deadline_ms = read_timeout(control), read_deadline(control)
     return read_selector(control), timeout_ms, deadline_ms, read_key(control), read_priority(control)
 
@@ -193,12 +190,12 @@ def _durable(headers: Headers, control: dict[bytes, bytes]) -> Durable | None:
 
 
 MAX_WAIT = 24 * 3600
-"""Seconds. Longer wishes are cut to this."""
+"""Seconds. A longer `wait` is cut to this."""
 
 _PREFERENCE = re.compile(rb'(?:[^",]|"(?:[^"\\]|\\.)*"?)+', re.DOTALL)
-"""Up to a comma that stands outside quotes."""
+"""Matches up to the next comma outside quotes."""
 _HEAD = re.compile(rb"""[ \t]*([!#$%&'*+.^_`|~0-9A-Za-z-]+)[ \t]*(?:=[ \t]*("?)([^";]*)\2)?[ \t]*(?:;|$)""")
-"""Name and value; what follows a semicolon are parameters."""
+"""Matches the name and the value. Parameters follow a semicolon."""
 
 
 class Prefer(NamedTuple):
@@ -209,7 +206,7 @@ class Prefer(NamedTuple):
 
 @lru_cache(maxsize=256)  # an app sends the same few
 def parse_prefer(value: bytes) -> Prefer:
-    """`respond-async, wait=10` -> Prefer(True, 10). Several fields are one, joined with commas."""
+    """`respond-async, wait=10` -> Prefer(True, 10). Join several fields with commas first."""
     said: dict[bytes, bytes] = {}
     for preference in _PREFERENCE.findall(value):
         if found := _HEAD.match(preference):
@@ -219,7 +216,7 @@ def parse_prefer(value: bytes) -> Prefer:
 
 
 DEFAULT_TIMEOUT_MS = 30_000
-"""If neither the caller nor the route policy sets a timeout."""
+"""Used if neither the caller nor the route policy sets a timeout."""
 MAX_TIMEOUT_MS = 24 * 3_600_000
 MAX_CALLBACK = 2000
 MAX_DELAY = 12 * 86_400
@@ -242,7 +239,7 @@ def read_selector(control: Control) -> Selector | None:
 
 
 def read_async(control: Control) -> Prefer | None:
-    """`1` or `wait=<seconds>`: as `Prefer: respond-async`, for the mesh alone."""
+    """`1` or `wait=<seconds>`: like `Prefer: respond-async`, but hidden from the app."""
     value = control.get(b"meshq-async")
     if value is None:
         return None

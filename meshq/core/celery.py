@@ -1,7 +1,7 @@
-"""Tasks of Celery: an app handles them in place of a worker, or sends them to workers (docs/from-celery.md).
+"""Celery tasks: an app handles them in place of a worker, or sends them to workers (docs/from-celery.md).
 
-Celery calls this the second version of its protocol; it is the usual one since Celery 4. A task is a plain message whose
-headers name it, and whose body is JSON: [args, kwargs, embed]. An app gets and gives {"args": [...], "kwargs": {...}}."""
+This is version 2 of Celery's protocol, the default since Celery 4. A task is a plain message whose headers name it, and
+whose body is JSON: [args, kwargs, embed]. An app receives and sends {"args": [...], "kwargs": {...}}."""
 
 import json
 from contextlib import suppress
@@ -16,9 +16,9 @@ from meshq.core.plain import Lacking
 from meshq.core.topology import MAX_DELAY_SECONDS
 
 _FOLLOWING = ("callbacks", "errbacks", "chain", "chord")
-"""Tasks that follow one. The settings of Celery say where they go, so only its own workers can send them."""
+"""Follow-up tasks. Celery's settings route them, so only its own workers can send them."""
 _ENDS = ("SUCCESS", "FAILURE", "REVOKED")
-"""The states of a task that has a result. With others a worker tells that the task began, or is tried again."""
+"""The states of a task that has a result. Other states report that the task started or is being retried."""
 _ARGUMENTS = 'a task has a body such as {"args": [2, 2], "kwargs": {"unit": "cm"}}'
 
 
@@ -50,7 +50,7 @@ def opened(request: Request) -> Request:
 
 
 def too_early(headers: Headers, now_ms: int) -> int:
-    """In how many seconds the task with these fields may begin; 0: now."""
+    """Seconds until the task with these fields may begin; 0: now."""
     due_ms = _time(headers, b"eta")
     return 0 if due_ms is None else min(max(0, -((now_ms - due_ms) // 1000)), MAX_DELAY_SECONDS)
 
@@ -72,7 +72,7 @@ def result(headers: Headers, answer: HttpResponse) -> HttpResponse:
 
 
 def _value(answer: HttpResponse) -> str:
-    """The body as JSON: as it is, or as a text."""
+    """The body as JSON: unchanged if it is JSON already, else as a string."""
     if (header(answer.headers, b"content-type") or b"").partition(b";")[0].strip() == JSON[1]:
         with suppress(Lacking):
             return read_json(answer.body)[0]
@@ -103,8 +103,8 @@ def _time(headers: Headers, name: bytes) -> int | None:
 def as_task(
     told: dict[str, Any], body: bytes | None, ident: str, due_ms: int | None, expires_ms: int | None, *, waits: bool
 ) -> bytes:
-    """Make a plain message with the properties `told` a task, whose name is its `type`. `waits`: somebody waits for its
-    result. Returns its body. Raises Refused."""
+    """Turn the plain message with the properties `told` into a task named by its `type`, and return the task's body.
+    `waits`: the caller waits for the result. Raises Refused."""
     if not told.get("type"):
         raise refuse(Code.BAD_REQUEST, "the path names the task, as in /v1/call/thumbnails/shop.resize")
     try:
@@ -126,7 +126,7 @@ def as_task(
 
 
 NEVER_MS = 253_370_764_800_000
-"""The beginning of 9999, the last year that a datetime has."""
+"""The beginning of 9999, the last year that a datetime can hold."""
 
 
 def _written(time_ms: int | None) -> str | None:
@@ -135,7 +135,7 @@ def _written(time_ms: int | None) -> str | None:
 
 
 def answer(body: bytes) -> HttpResponse | None:
-    """What the result of a task means for its caller; None: the task has none yet. Raises Lacking."""
+    """The caller's response for a task's result message; None: the task has not finished. Raises Lacking."""
     text, found = read_json(body)
     if not isinstance(found, dict) or not {"status", "result"} <= found.keys():
         raise Lacking("that is no result of Celery")

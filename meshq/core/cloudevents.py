@@ -8,7 +8,6 @@ the HTTP protocol binding and the JSON event format, both 1.0.2."""
 import json
 import re
 from base64 import b64decode
-from binascii import Error as Base64Error
 from enum import Enum
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -23,8 +22,8 @@ MAX_BATCH = 1000
 """Events in one batch."""
 MAX_ATTRIBUTES = 64
 MAX_ATTRIBUTE_BYTES = 32 * 1024
-"""One event's attributes in the structured mode, as header fields, together. (The HTTP server bounds the fields of a
-request.)"""
+"""The total size of one structured event's attributes as header fields. (In the binary mode the HTTP server bounds
+them.)"""
 
 SPECVERSION = "1.0"
 JSON = b"application/json"
@@ -58,13 +57,13 @@ def mode_of(content_type: bytes | None) -> ContentMode:
         return ContentMode.BATCHED
     raise refuse(
         Code.BAD_HEADER,
-        f"Content-Type {media[:80].decode('latin-1')}is not supported for CloudEvents: send application/cloudevents+json "
+        f"Content-Type {media[:80].decode('latin-1')} is not supported for CloudEvents: send application/cloudevents+json "
         "or application/cloudevents-batch+json, or use the binary mode, which takes any content type",
     )
 
 
 class Defaults(NamedTuple):
-    """For attributes that the publisher left out."""
+    """Values for attributes that the publisher left out."""
 
     source: bytes
     type: bytes
@@ -77,7 +76,7 @@ class EncodedEvent(NamedTuple):
     headers: Headers
     body: bytes | None
     key: str
-    """The ordering key among its own attributes (the extension `meshqkey`, else `partitionkey`), or ""."""
+    """The ordering key from the event's attributes (the extension `meshqkey`, else `partitionkey`), or ""."""
 
 
 def from_binary(headers: Headers, body: bytes | None, ident: str, defaults: Defaults) -> EncodedEvent:
@@ -213,7 +212,7 @@ def _key(attributes: dict[str, str], code: Code) -> str:
 
 
 def percent_encoded(text: str) -> str:
-    """An attribute's value in a header field. Raises UnicodeEncodeError."""
+    """Encode an attribute's value for a header field. Raises UnicodeEncodeError."""
     return quote(text, safe=_SAFE)
 
 
@@ -255,7 +254,7 @@ def _data(value: dict[str, Any], content_type: str | None) -> bytes | None:
             raise refuse(Code.BAD_REQUEST, "an event may have data or data_base64, not both")
         try:
             return b64decode(encoded, validate=True)
-        except (Base64Error, ValueError, TypeError):
+        except (ValueError, TypeError):
             raise refuse(Code.BAD_REQUEST, "data_base64 is not Base64 text") from None
     if data is None:
         return None

@@ -1,41 +1,40 @@
 """Whether a service can answer one more call in time.
 
-If a service has more to do than it can, it answers calls in the order of its queue. So a new call takes as long as all
-calls before it: their number, divided by the rate of the answers. While the service keeps up, or is away, that rate says
-nothing, and every call is sent."""
+An overloaded service answers calls in queue order. So a new call waits for all calls before it: their number, divided
+by the rate of answers. While the service keeps up, or is away, that rate means nothing, and every call is sent."""
 
 from math import ceil, inf
 
 ANSWERS, LEAST_SECONDS, MOST_SECONDS = 10, 1.0, 10.0
-"""The rate is taken over so many answers, within these limits."""
+"""The rate is measured over this many answers, within these limits."""
 SURE = 0.8
-"""The part of its time that a call may need by this reckoning."""
+"""The fraction of its remaining time that a call's estimated wait may take."""
 
 
 QUEUED = 0.25
-"""The part of its time by which a call must take longer than others before any is refused."""
+"""No call is refused until the last call took longer than the quickest by this fraction of the remaining time."""
 OVERTAKEN = 0.25
-"""If a later call had its answer before, by more than this part of a call's duration, the service does not answer in the order of
-its queue. It has long polls, for example. Then a call takes as long as its work, and nobody knows how long that is."""
+"""If a call is overtaken by one that was sent later by more than this fraction of its duration, the service does not
+answer in queue order (it has long polls, for example). Then the wait cannot be estimated."""
 
 
 class Congestion:
-    """Of one service. Times are in seconds of the monotonic clock."""
+    """The congestion of one service. Times are in seconds of the monotonic clock."""
 
     def __init__(self, now: float) -> None:
         self._since = now
         self._waited = 0
-        """Calls that waited then."""
+        """Calls that were waiting at `_since`."""
         self._answers = 0
-        """Since then."""
+        """Answers since `_since`."""
         self._rate = 0.0
-        """0: it says nothing."""
+        """Answers a second; 0: unknown."""
         self._least, self._last = inf, 0.0
-        """How long calls took."""
+        """The durations of the quickest call and of the last one."""
         self._newest = 0.0
         """When the newest of the answered calls was sent."""
         self._queues = False
-        """Calls took longer than others because they waited, and not because they are much work."""
+        """Calls were slow because they queued, not because of their own work."""
 
     def answered(self, sent: float, now: float) -> None:
         seconds = now - sent
@@ -47,11 +46,11 @@ class Congestion:
         self._least = min(self._least, seconds)
 
     def wait(self, waiting: int, left: float, now: float) -> int:
-        """In how many seconds a call that has `left` seconds should come again, because `waiting` others are before it. 0: it
-        can be answered in time. Never more than `left`: by then the others have their answers, or wait no longer."""
+        """Seconds after which to retry a call that has `left` seconds and `waiting` calls before it; 0: it can be
+        answered in time. At most `left`: by then the other calls are answered or have timed out."""
         elapsed = now - self._since
         if elapsed >= MOST_SECONDS or (elapsed >= LEAST_SECONDS and self._answers >= ANSWERS):
-            # Everything that was answered had waited: the service was never without work.
+            # Every answered call was already waiting, so the service was never idle.
             busy = waiting > 0 and self._answers <= self._waited
             self._rate = self._answers / elapsed if busy else 0.0
             if not busy:

@@ -20,10 +20,10 @@ Majors = Mapping[int, Version]
 
 
 class Lost(NamedTuple):
-    """What the registry has forgotten of a service."""
+    """The data of one service that the registry lost."""
 
     majors: Majors
-    """Majors without an instance that could register them again. Their queues exist."""
+    """Majors that have queues, but no instance to register them again."""
     policy: Policy | None = None
     policy_ms: int = 0
     """When the policy was set or removed; 0: the registry has the newest."""
@@ -34,23 +34,23 @@ class Lost(NamedTuple):
 class Continued:
     def __init__(self) -> None:
         self.picture: Snapshot = EMPTY
-        """The last picture, with what the registry lost; EMPTY before the first."""
+        """The last picture, completed with the lost data; EMPTY before the first."""
         self._seen: Snapshot = EMPTY
         """The registry's own last picture."""
         self._ruling: Snapshot = EMPTY
         """A picture with the newest policies."""
         self._before: Snapshot | None = None
-        """The last picture before a loss; None once all had time to register again."""
+        """The last picture before a loss; None once all instances had time to register again."""
         self.return_until = math.inf
-        """When that time ends, by the clock of `see`; infinity where nothing was lost of late."""
+        """The end of that time, by the clock of `see`; infinity without a recent loss."""
         self._forgotten: Mapping[str, Majors] = {}
         """The majors before the loss, without those that the registry has named since."""
         self._current: Mapping[str, Current] = {}
         """Service -> the latest record of its current major."""
 
     def remember(self, kept: Snapshot) -> None:
-        """Begin with a picture of an earlier process. Its policies hold until there are newer ones, unless the
-        registry's data began anew since."""
+        """Begin with a picture of an earlier process. Its policies hold until there are newer ones, unless the registry
+        was reset in the meantime."""
         self._ruling = kept
         self._current = _latest({}, kept)
 
@@ -83,7 +83,8 @@ class Continued:
 
     @property
     def lost(self) -> Mapping[str, Lost]:
-        """Service -> what to tell the registry again. Versions are in it only once all had time to register them."""
+        """Service -> the data to write back. Versions are included only once all instances had time to register
+        again."""
         forgotten = {} if self.returning else self._forgotten
         found = {name: Lost(majors) for name, majors in forgotten.items()}
         for name, put_ms in self._ruling.policy_ms.items():
@@ -98,7 +99,7 @@ class Continued:
 
 
 def _lineage(picture: Snapshot) -> str:
-    """Stays the same until the registry's data begin anew, whatever was lost."""
+    """The part of the epoch that changes only when the registry loses all its data."""
     return picture.epoch.partition("-")[0]
 
 
@@ -135,15 +136,11 @@ def _with_majors(seen: Snapshot, forgotten: Mapping[str, Majors]) -> Snapshot:
 
 def _latest(known: Mapping[str, Current], picture: Snapshot) -> dict[str, Current]:
     """A record is forgotten with its major."""
-    records = (
-        (name, current)
-        for name, service in picture.services.items()
-        for current in (known.get(name), service.current)
-        if current is not None and current.major in service.majors
-    )
     found: dict[str, Current] = {}
-    for name, current in records:
-        found[name] = max(current, found.get(name, current))
+    for name, service in picture.services.items():
+        records = [each for each in (known.get(name), service.current) if each and each.major in service.majors]
+        if records:
+            found[name] = max(records)
     return found
 
 

@@ -43,15 +43,15 @@ def shares(service: ServiceRecord, chosen: int | None = None) -> Mapping[int, in
 
 
 def replacing(service: ServiceRecord, major: int) -> set[int]:
-    """`major` and the others of its workload."""
+    """`major` and the other majors of its workload."""
     workloads = _workloads(service, major)
     return {major} | {other for other in service.majors if _workloads(service, other) & workloads}
 
 
 def record_due(service: ServiceRecord, chosen: int | None) -> Current | None:
-    """The record that should replace the registry's; None: that is right. Nothing is recorded before a call or an
-    operator has decided which major is current. If an operator withdraws a choice, that decides too: a call that was on
-    its way to the major chosen before must not."""
+    """The record that should replace the registry's; None: the registry's is up to date. Nothing is recorded until a
+    call or an operator has decided which major is current. Withdrawing a choice also updates the record, so that a call
+    still in transit to the formerly chosen major cannot decide."""
     kept = service.current
     by_choice = chosen in service.majors
     if not by_choice and (kept is None or kept.major not in service.majors):
@@ -72,7 +72,6 @@ def record_of_call(service: ServiceRecord, chosen: int | None, major: int) -> Cu
 
 
 def _after(service: ServiceRecord, major: int, *, chosen: bool) -> Current:
-    """The next record."""
     revision = 1 if service.current is None else service.current.revision + 1
     return Current(revision, major, min(_workloads(service, major), default=""), chosen=chosen)
 
@@ -92,14 +91,15 @@ def _rank(service: ServiceRecord, major: int) -> int:
 
 
 def _next(service: ServiceRecord, major: int, workloads: set[str]) -> int:
-    """The successor of `major`: the highest ready one of these workloads, else of all, else `major` itself."""
+    """The successor of `major`: the highest ready major in these workloads, else in any workload, else `major`
+    itself."""
     ready = _ready(service)
     heirs = [other for other in ready if _workloads(service, other) & workloads]
     return max(heirs or ready, default=major)
 
 
 def _is_away(service: ServiceRecord, major: int) -> bool:
-    """Whether nobody takes this major's calls, now or soon."""
+    """Whether no instance takes this major's calls, now or soon."""
     states = {instance.state for instance in service.of_major(major)}
     if not states:
         kept = service.current

@@ -33,9 +33,9 @@ BAD_REQUEST = "bad-request"
 DENIED = "denied"
 """The route policy of the service does not allow the sender."""
 UNSENDABLE = "unsendable"
-"""The broker refused the message for good: one from its sender's spool, or the result of another."""
+"""The broker permanently refused a spooled message or a result."""
 DELIVERY_LIMIT = "delivery-limit"
-"""The broker's own limit: each sidecar that had the message was lost."""
+"""The broker's delivery limit was reached: every sidecar that got the message was lost."""
 QUEUE_GONE = "queue-gone"
 """The queue was deleted before the next attempt, or nobody subscribes to the delayed event."""
 LOOP = "loop"
@@ -62,7 +62,7 @@ class Letter(NamedTuple):
     at_ms: int | None
     """When the message died, Unix milliseconds; None: unknown."""
     queue: str
-    """Where the message was, or was to go: a queue or `event.<event key>`; "": unknown."""
+    """The message's source or destination: a queue or `event.<event key>`; "": unknown."""
     lies_in: str
     """The queue that has the message now."""
     body: bytes
@@ -80,7 +80,7 @@ class Letter(NamedTuple):
     """The proved sender."""
     reply_to: str = ""
     cut: bool = False
-    """Only the beginning of `body` was kept, because the broker takes no more."""
+    """`body` is truncated, because the broker accepts no larger message."""
 
     @property
     def request(self) -> Request | None:
@@ -107,7 +107,7 @@ def read(
 
 
 def _decoded(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
-    """The records, or the fault."""
+    """The records, or why they cannot be read."""
     if content_type != CONTENT_TYPE:
         return (), f"meshq did not make this message: its content type is {content_type[:100] or 'missing'}"
     try:
@@ -117,7 +117,6 @@ def _decoded(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
 
 
 def _id(ident: str, records: Sequence[Message], body: bytes) -> str:
-    """An id for any message."""
     if is_id(ident) and ident != UNKNOWN_ID:
         return ident
     return records[0].id if records else f"{UNKNOWN_ID}-{sha256(body).hexdigest()[:12]}"
@@ -132,7 +131,7 @@ def _buried(record: DeadLetter, lies_in: str, reply_to: str) -> Letter:
         inside = decode(record.body)
     except DecodeError:
         inside = []
-    # Of several that travelled together, the one that is dead.
+    # Pick the dead record out of its pack.
     records = tuple([message for message in inside if message.id == record.id] or inside)
     return Letter(
         _id(record.id, records, record.body),
@@ -140,7 +139,7 @@ def _buried(record: DeadLetter, lies_in: str, reply_to: str) -> Letter:
         record.reason,
         record.detail,
         record.at_ms or None,
-        # What never came to a queue says the routing key that it was sent with.
+        # A message that never reached a queue records its routing key instead.
         destination(record.queue) if record.reason == UNSENDABLE else record.queue,
         lies_in,
         record.body,
@@ -165,7 +164,7 @@ def _given_up(letter: Letter, headers: Mapping[str, Any]) -> Letter:
     queue, why = str(last.get("queue", "")), str(last.get("reason", ""))
     reason = why.replace("_", "-")
     if reason == DELIVERY_LIMIT:
-        detail = "the broker delivered it as often as it may, and each time the sidecar was lost that had it"
+        detail = "the broker delivered it as often as it may, and each time the sidecar that had it was lost"
     else:
         detail = f"the broker gave it up: {why}"
     letter = letter._replace(reason=reason, detail=detail, at_ms=_time(last), queue=queue)
@@ -178,7 +177,7 @@ def _given_up(letter: Letter, headers: Mapping[str, Any]) -> Letter:
 
 
 def _lost(letter: Letter, headers: Mapping[str, Any]) -> Letter:
-    """A message that came out of the delay levels and found no queue. The routing keys say which one."""
+    """A message that came out of the delay levels and found no queue. Its routing keys name the missing queue."""
     deaths = _deaths(headers)
     queue = _came_out_for(deaths)
     event = delayed_event_topic(queue)

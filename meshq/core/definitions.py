@@ -1,5 +1,5 @@
 """The wanted state of a broker, in the format in which RabbitMQ exports and imports it (rabbitmq.com/docs/definitions),
-and the differences to the actual state."""
+and its differences from the actual state."""
 
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
@@ -13,7 +13,7 @@ Definitions = dict[str, list[dict[str, Any]]]
 """Kind -> the objects of that kind."""
 
 OURS = "meshq"
-"""The tag of users that meshq made. It removes no others."""
+"""The tag of users that meshq made. meshq removes no other users."""
 
 IDENTITY = {
     "vhosts": ("name",),
@@ -24,7 +24,7 @@ IDENTITY = {
     "permissions": ("vhost", "user"),
     "topic_permissions": ("vhost", "user", "exchange"),
 }
-"""Kind -> the keys that identify an object, in the order in which objects are made."""
+"""Kind -> the keys that identify an object, with the kinds in the order of creation."""
 
 
 def objects(topology: Topology, vhost: str) -> Definitions:
@@ -65,7 +65,7 @@ def objects(topology: Topology, vhost: str) -> Definitions:
 
 
 def permissions(all_given: Iterable[Rights], vhost: str) -> Definitions:
-    """The users have the names of their services."""
+    """Each user is named after its service."""
     own, topics = [], []
     for given in all_given:
         who = {"user": given.service, "vhost": vhost}
@@ -75,7 +75,7 @@ def permissions(all_given: Iterable[Rights], vhost: str) -> Definitions:
 
 
 def user(name: str, password: str, *tags: str) -> dict[str, Any]:
-    """The salt follows from the password, so that the same user gives the same text."""
+    """The salt is derived from the password, so that the output is reproducible."""
     salt = sha256(f"meshq salt\0{password}".encode()).digest()[:4]
     hashed = b64encode(salt + sha256(salt + password.encode()).digest()).decode()
     algorithm = "rabbit_password_hashing_sha256"
@@ -91,8 +91,8 @@ class Difference(NamedTuple):
 
 
 def differences(wanted: Definitions, found: Definitions) -> Iterator[Difference]:
-    """`found` is the broker's whole state. Of unwanted objects only our users and their rights in this virtual host
-    are named."""
+    """`found` is the broker's whole state. The only removals reported are the permissions of our own users in this
+    virtual host."""
     (vhost,) = (each["name"] for each in wanted["vhosts"])
     for kind, identity in IDENTITY.items():
         there = {tuple(item.get(name) for name in identity): item for item in found.get(kind, ())}
@@ -123,6 +123,6 @@ def _same(wanted: dict[str, Any], found: dict[str, Any]) -> bool:
 
 
 def _tags(user: dict[str, Any]) -> list[str]:
-    """RabbitMQ 3.8 has them in one text."""
+    """RabbitMQ 3.8 exports tags as one comma-separated string."""
     tags = user.get("tags") or []
     return tags.split(",") if isinstance(tags, str) else list(tags)

@@ -1,4 +1,5 @@
-"""Decides about a delivery after the app answered, or did not. docs/architecture.md has the whole path of a call.
+"""Decides what happens to a delivery before and after an attempt at the app. docs/architecture.md has the whole path of
+a call.
 
 `before_call` and `settle_call` are for waited calls, `before_work` and `settle_work` for durable messages. The receiver
 carries out the decision in an order that loses nothing: it publishes the reply or the copy before it acknowledges the
@@ -14,8 +15,8 @@ in their queue. After a while it lets one message at a time through (half-open):
 again for twice as long. Only `unwell` counts as a failure: no answer, or an answer that says that the app cannot work
 now. A 500 does not count, because apps answer that to a bad message.
 
-The app handles at most one message of a key at a time, in the order of arrival; other keys go on beside it. A failed
-message that waits for its next attempt still blocks its key."""
+The app handles at most one message of a key at a time, in the order of arrival; other keys proceed in parallel. A
+failed message that waits for its next attempt still blocks its key."""
 
 from collections import OrderedDict, deque
 from collections.abc import Hashable
@@ -35,17 +36,18 @@ from meshq.core.selectors import Selector
 from meshq.core.topology import MAX_DELAY_SECONDS
 
 MOST_BROKEN = 2
-"""How many instances a waited call may break. The first may have been at fault itself; after that it is the call."""
+"""How many instances a waited call may break. The first instance may be at fault itself; after the second the call is
+to blame."""
 
 
 class Reason(Enum):
-    NOT_READY = "not-ready"  # the app did not take it: it burns no attempt
+    NOT_READY = "not-ready"  # the app did not take the call, so no attempt is used up
     SELECTOR = "selector"  # this instance is outside the selector
     REPEAT = "repeat"  # the outcome is unknown and repeating is safe: another attempt
 
 
 class GiveBack(NamedTuple):
-    """To any instance, now or later. `request` has its attempts and misses counted."""
+    """Return the call to its queue, for any instance. `request` has its attempts and misses updated."""
 
     request: Request
     reason: Reason
@@ -57,6 +59,9 @@ class Drop(NamedTuple):
 
 class Start(NamedTuple):
     """The app gets the message."""
+
+
+START = Start()
 
 
 class Done(NamedTuple):
@@ -73,7 +78,7 @@ class Again(NamedTuple):
 
 
 class PutBack(NamedTuple):
-    """The app did not take the message, or could not finish. The message stays in its queue and burns no attempt."""
+    """The app did not take the message, or could not finish. The message stays in its queue and uses up no attempt."""
 
 
 class Bury(NamedTuple):
@@ -99,20 +104,21 @@ def safe_to_repeat(request: Request) -> bool:
     return request.method in SAFE_METHODS or header(request.headers, b"idempotency-key") is not None
 
 
-def expired(request: Request, left_ms: int | None) -> bool:
+def expired(left_ms: int | None) -> bool:
     """Messages are not started after their deadline. `left_ms` is from `time_left_ms`."""
     return left_ms is not None and left_ms <= 0
 
 
 def time_left_ms(request: Request, mesh_ms: int, synchronised: bool, waited_ms: int) -> int | None:
-    """The time until the deadline: by mesh time if both ends keep it, else the time left at the sending, less the
-    wait here (the broker's `expiration` bounds the time in the queue). None: no deadline."""
-    lefts = []
-    if request.left_ms is not None:
-        lefts.append(request.left_ms - waited_ms)
-    if request.deadline_ms is not None and (synchronised or request.left_ms is None):
-        lefts.append(request.deadline_ms - mesh_ms)
-    return min(lefts, default=None)
+    """Milliseconds until the deadline; None: no deadline. This is the time left at sending minus the wait here (the
+    broker's `expiration` bounds the time in the queue), or less by mesh time if both ends are synchronised. Without
+    `left_ms` only mesh time counts."""
+    left_ms, deadline_ms = request.left_ms, request.deadline_ms
+    if left_ms is None:
+        return None if deadline_ms is None else deadline_ms - mesh_ms
+    if deadline_ms is None or not synchronised:
+        return left_ms - waited_ms
+    return min(left_ms - waited_ms, deadline_ms - mesh_ms)
 
 
 def before_call(
@@ -120,7 +126,7 @@ def before_call(
 ) -> Start | Drop | GiveBack | Problem:
     """Whether a waited call may start, or what its caller is told. `lost`: an instance that may have started it was
     lost."""
-    if expired(request, left_ms):
+    if expired(left_ms):
         return Drop()
     if lost and not safe_to_repeat(request):
         return Problem(
@@ -136,12 +142,12 @@ def before_call(
         if request.misses >= MAX_MISSES:
             return Problem(Code.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took the call")
         return GiveBack(request._replace(misses=request.misses + 1), Reason.SELECTOR)
-    return Start()
+    return START
 
 
 def settle_call(request: Request, outcome: HttpResponse | Failed, attempts: int) -> HttpResponse | Problem | GiveBack:
-    """What the caller gets after the app's answer or failure, unless the call goes to another instance. `attempts` bounds the attempts at a safe one,
-    besides MOST_BROKEN."""
+    """The caller's answer after an attempt, or GiveBack to try another instance. `attempts` and MOST_BROKEN both limit
+    the attempts at a call that is safe to repeat."""
     if isinstance(outcome, HttpResponse):
         return outcome
     failure, detail, _, begun = outcome
@@ -161,13 +167,13 @@ def settle_call(request: Request, outcome: HttpResponse | Failed, attempts: int)
 def before_work(
     request: Request, selector: Selector | None, version: Version, left_ms: int | None
 ) -> Start | Again | Bury:
-    if expired(request, left_ms):
+    if expired(left_ms):
         return Bury(dead.DEADLINE, f"its deadline passed {-(left_ms or 0) / 1000:g} s before it could be started")
     if selector is not None and not selector.admits(version):
         if request.misses >= MAX_MISSES:
             return Bury(dead.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} took it")
         return Again(request._replace(misses=request.misses + 1), 0)
-    return Start()
+    return START
 
 
 def settle_work(
@@ -179,15 +185,15 @@ def settle_work(
     cut_off: bool = False,
 ) -> Done | Again | PutBack | Bury:
     """Decide on a durable message. `jitter` is random, from 0 to 1; `now_ms` is for a Retry-After with a date.
-    `cut_off`: the app broke off other messages too, so this one may not be to blame: the first time burns no
-    attempt."""
+    `cut_off`: the app broke off other messages too, so this one may not be to blame, and its first such failure uses up
+    no attempt."""
     if request.mirrored:
         retry = retry._replace(attempts=1)
     if isinstance(outcome, HttpResponse):
         return _settle_answered(request, outcome, retry, jitter, now_ms)
     if outcome.failure in (Failure.REFUSED, Failure.CANCELLED):  # the latter: this sidecar stops
         return PutBack()
-    if outcome.status is not None:  # all of it cannot travel, but what it says is known
+    if outcome.status is not None:  # the answer is too large to carry, but its status is known
         decision = _settle_answered(request, HttpResponse(outcome.status, []), retry, jitter, now_ms)
         lost = Problem(Code.BAD_GATEWAY, outcome.detail, retryable=False)
         return Done(lost) if isinstance(decision, Done) else decision
@@ -216,7 +222,7 @@ def _settle_answered(
 
 
 def left_by(answer: HttpResponse) -> str:
-    """What the app leaves for the next attempt, in `Meshq-Again`; "" for nothing."""
+    """The text in `Meshq-Again` that the app leaves for the next attempt, or ""."""
     said = (header(answer.headers, b"meshq-again") or b"").decode("latin-1")
     return said if said != "no" and can_be_left(said) else ""
 
@@ -228,7 +234,7 @@ MAX_RETRY_AFTER = 24 * 3600
 def _delay(request: Request, retry: RetryPolicy, jitter: float) -> int:
     """Seconds before the next attempt."""
     delay = retry.delays[min(request.attempt, len(retry.delays)) - 1] if retry.delays else 0.0
-    # Up to a fifth more, so that what failed together does not come again together.
+    # Up to 20 % of jitter, so that messages that failed together are not retried together.
     return int(min(delay * (1 + jitter / 5) + 0.5, MAX_DELAY_SECONDS))
 
 
@@ -236,11 +242,11 @@ def _retry_after(text: str, now_ms: int) -> float | None:
     """Seconds (RFC 9110 section 10.2.3: a number or a date); None if invalid."""
     if text.isascii() and text.isdigit():
         return float(min(int(text[:9]), MAX_RETRY_AFTER))
-    from email.utils import parsedate_to_datetime  # a megabyte that most never need
+    from email.utils import parsedate_to_datetime  # costs a megabyte, and is rarely needed
 
     try:
         when = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):  # the latter of a year that no calendar has
+    except (ValueError, OverflowError):  # the latter for a year out of range
         return None
     if when.tzinfo is None:
         when = when.replace(tzinfo=UTC)
@@ -273,12 +279,14 @@ class Breaker:
 
     def succeeded(self) -> bool:
         """Returns whether this closed the breaker."""
+        if not self._failures:
+            return False
         self._failures, self._seconds = 0, FIRST_SECONDS
         closed, self.circuit = self.circuit is not Circuit.CLOSED, Circuit.CLOSED
         return closed
 
     def failed(self) -> float | None:
-        """Returns for how many seconds the breaker is open, if this opened it."""
+        """If this failure opens the breaker, returns for how many seconds."""
         self._failures += 1
         if self.circuit is Circuit.OPEN or (self.circuit is Circuit.CLOSED and self._failures < THRESHOLD):
             return None
@@ -287,7 +295,7 @@ class Breaker:
         return seconds
 
     def try_one(self) -> None:
-        """The breaker was open for long enough. An earlier message may have closed it meanwhile."""
+        """Go half-open, unless an earlier message has closed the breaker meanwhile."""
         if self.circuit is Circuit.OPEN:
             self.circuit = Circuit.HALF_OPEN
 
@@ -296,7 +304,7 @@ T = TypeVar("T")
 
 
 class Lanes(Generic[T]):
-    """One item of each key has its turn; the others wait in order."""
+    """A queue for each key. One item per key has its turn; the others wait in order."""
 
     def __init__(self) -> None:
         self._lanes: dict[str, deque[T]] = {}
@@ -319,7 +327,7 @@ class Lanes(Generic[T]):
         return None
 
     def clear(self) -> None:
-        """Forget all. Waiting items may refer to this object, and would stay in memory with it."""
+        """Drop all items. They may refer back to this object, and the cycle would keep them in memory."""
         self._lanes.clear()
 
     def __len__(self) -> int:
@@ -328,9 +336,9 @@ class Lanes(Generic[T]):
 
 
 ENOUGH = 2.0
-"""The sum of blame at which a request is kept out. Being alone at the app when it breaks off counts 1."""
+"""The total blame at which a request is kept out. A request that was alone at the app when it broke off gets 1."""
 LEAST = 0.25
-"""The least blame, for one among many."""
+"""The least blame for a request that was one of many at the app."""
 KEPT_OUT_FIRST, KEPT_OUT_MOST = 5.0, 60.0
 REMEMBERED = 2 * KEPT_OUT_MOST
 """Seconds after which a request is forgotten."""
@@ -342,18 +350,18 @@ class _Crasher:
     times: int = 0
     blame: float = 0.0
     answers: int = -1
-    """The number of answers to others at the last break."""
+    """`Crashers._answers` when this request last broke the app."""
     seconds: float = KEPT_OUT_FIRST
     until: float = 0.0
     last: float = 0.0
 
 
 class Crashers:
-    """Requests that make their app break off each time, while it answers others.
+    """Tracks requests that make the app break off every time, although it answers others.
 
     A URL that crashes its app, requested once a second, would take one instance after the other away from all callers.
-    So a request that broke the app off twice is kept from it, and tried again after a while. If the app answers nothing
-    at all, the fault is the app's, and every request goes through."""
+    So a request that made the app break off twice is kept out, and tried again after a while. If the app answers
+    nothing at all, the fault is the app's, and every request goes through."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[Hashable, _Crasher] = OrderedDict()
@@ -374,16 +382,17 @@ class Crashers:
                 self._known.pop(which, None)
 
     def suspicion(self, request: Request) -> int:
-        """How often the app broke off with this request since its last answer."""
+        """How often the app broke off with this request since it last answered it."""
         return max((found.times for found in map(self._known.get, _which(request)) if found), default=0)
 
     @property
     def unproved(self) -> bool:
-        """Nobody was answered since the last break, so the fault may be the app's."""
+        """The app has answered nothing since the last break, so it may be at fault itself."""
         return self._answers == self._answers_before
 
     def broke(self, request: Request, there: int, now: float) -> float | None:
-        """The app broke off with `there` requests. Returns for how many seconds this one is kept out, if at all."""
+        """The app broke off with `there` requests in flight. Returns the seconds for which this one is kept out, or
+        None."""
         self._answers_before = self._answers
         for which in _which(request):
             found = self._known.setdefault(which, _Crasher())
@@ -403,7 +412,7 @@ class Crashers:
         )
 
     def keeps_out(self, request: Request, now: float) -> str:
-        """Why the app does not get the request, or "". After the time is over, only a request that broke no other
+        """Why the app does not get the request, or "". Once the ban has expired, only a request that broke no other
         instance is tried."""
         for found in map(self._known.get, _which(request)):
             if found is not None and found.blame >= ENOUGH and (now < found.until or request.broke):

@@ -1,5 +1,5 @@
-"""Envelopes: some frameworks put the content of their messages into JSON of their own, beside ids and types. Settings
-describe such an envelope, so that apps see only the content (docs/from-rabbitmq.md)."""
+"""Envelopes: some frameworks wrap the content of a message in their own JSON, with ids and types. Settings describe
+such an envelope, so that apps see only the content (docs/from-rabbitmq.md)."""
 
 import json
 import re
@@ -20,7 +20,7 @@ _UNWRAP = "{body: message, type: messageType.0}"
 
 
 def read_json(body: bytes | None) -> tuple[str, Any]:
-    """The text and what it says. Raises Lacking."""
+    """The body as text and as a parsed value. Raises Lacking."""
     try:
         text = (body or b"").decode()
         return text, json.loads(text)
@@ -35,10 +35,10 @@ class Wrap(NamedTuple):
     headers: tuple[tuple[str, str], ...] = ()
     """Fields of the message, and a template for the value of each."""
     body: str = ""
-    """JSON whose texts are templates, with CONTENT in the place of the event's own body; "": that body as it is."""
+    """JSON whose strings are templates, with CONTENT standing for the event's body; "": the body is not wrapped."""
 
     def fill(self, headers: Headers, body: bytes | None) -> tuple[Headers, bytes]:
-        """The fields and the body of the message for an event with these. Raises Lacking."""
+        """The fields and the body of the wrapped event. Raises Lacking."""
         own = [(name.encode(), fill(text, headers, f"header {name}").encode()) for name, text in self.headers]
         return replaced(headers, own), self._filled(headers, body) if self.body else body or b""
 
@@ -46,14 +46,14 @@ class Wrap(NamedTuple):
         content, _ = read_json(body or b"null")
 
         def place(found: re.Match[str]) -> str:
-            # A text in quotes, which are already there.
+            # The template already has the quotes around a string.
             return content if found[1] is None else json.dumps(fill(found[1], headers, "envelope"))[1:-1]
 
         return _IN_JSON.sub(place, self.body).encode()
 
 
 _IN_JSON = re.compile(r'"\{body\}"|(\{(?:type|id|header:[^{}"]+)\})')
-"""A place in a template of JSON. An object never begins like one, because its names are in quotes."""
+"""A placeholder in a JSON template. No JSON object looks like one, because an object's names are quoted."""
 
 
 def parse_wrap(value: object) -> Wrap:
@@ -116,7 +116,7 @@ def opened(parts: Parts, request: Request) -> Request:
 
 
 def replaced(headers: Headers, own: Headers) -> Headers:
-    """`own`, and the other fields."""
+    """`headers`, with `own` replacing the fields of the same names."""
     names = {name.lower() for name, _ in own}
     return [*(field for field in headers if field[0].lower() not in names), *own]
 
@@ -126,8 +126,8 @@ _SPACE = re.compile(r"[ \t\r\n]*")
 
 
 def part(text: str, path: str) -> str:
-    """A part of this valid JSON, as it is written there: `messageType.0` is the first of a list. Read and written again,
-    a number could lose digits. Raises Lacking."""
+    """The source text of a part of valid JSON: `messageType.0` is the first item of that list. Parsing and writing it
+    again could lose digits of a number. Raises Lacking."""
     at = _after_space(text, 0)
     for step in path.split("."):
         at = _member(text, at, step, path)
@@ -135,7 +135,7 @@ def part(text: str, path: str) -> str:
 
 
 def _member(text: str, at: int, step: str, path: str) -> int:
-    """Where this member of the object or list begins that begins at `at`."""
+    """The offset of the member `step` in the object or array that starts at `at`."""
     named = text[at] == "{"
     if named or text[at] == "[":
         at, number = _after_space(text, at + 1), 0
@@ -143,7 +143,7 @@ def _member(text: str, at: int, step: str, path: str) -> int:
             name = str(number)
             if named:
                 name, at = _DECODER.raw_decode(text, at)
-                at = _after_space(text, _after_space(text, at) + 1)  # behind the colon
+                at = _after_space(text, _after_space(text, at) + 1)  # after the colon
             if name == step:
                 return at
             at = _after_space(text, _DECODER.raw_decode(text, at)[1])

@@ -3,6 +3,8 @@
 A code is for machines and never changes its meaning. The detail tells people what to do. An app's own errors pass
 through the mesh unchanged and are not in the table."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
@@ -67,7 +69,7 @@ class Problem:
     code: Code
     detail: str
     retryable: bool | None = None
-    """None: as in TABLE."""
+    """None: the code's default in TABLE."""
     retry_after: int = 1
     """Seconds; sent only with the codes in RETRY_AFTER."""
 
@@ -91,3 +93,12 @@ class Refused(Exception):
 
 def refuse(code: Code, detail: str) -> Refused:
     return Refused(Problem(code, detail))
+
+
+@contextmanager
+def refusing(code: Code, about: str = "") -> Iterator[None]:
+    """Turns a ValueError into Refused. The detail is the error's text, after `about` and a colon."""
+    try:
+        yield
+    except ValueError as error:
+        raise refuse(code, f"{about}: {error}" if about else str(error)) from error

@@ -1,4 +1,4 @@
-"""What `meshq check` finds: one sentence each, and what to do about it."""
+"""The findings of `meshq check`: one sentence each, with a hint."""
 
 import re
 from collections.abc import Iterable
@@ -14,7 +14,7 @@ class Health(Enum):
 
 
 SOON = timedelta(days=30)
-"""So long before its end a certificate is worth a warning."""
+"""A certificate gets a warning this long before it expires."""
 
 
 class Finding(NamedTuple):
@@ -33,18 +33,18 @@ def unless(fault: object, well: str, otherwise: Finding) -> Finding:
 
 
 def lasting(certificates: str, authority: str, end: datetime, now: datetime, hint: str) -> Finding:
-    """`authority`: what ends then, be it the certificates themselves."""
+    """`authority` names the certificate that expires at `end`: a CA's, or the `certificates` themselves."""
     ends = Finding(Health.BAD if end < now else Health.WARNING, f"{authority} ends on {end:%Y-%m-%d}", hint)
     return unless(end < now + SOON, f"{certificates} good until {end:%Y-%m-%d}", ends)
 
 
 def is_late(begin: datetime, end: datetime, now: datetime) -> bool:
-    """Whether somebody has to renew the certificate. Programs that do so by themselves do it when a third of its life is left."""
+    """Whether the certificate's renewal is overdue. Automatic renewal happens when a third of its life is left."""
     return end - now < min(SOON, (end - begin) / 4)
 
 
 def numbers_of(version: str) -> tuple[int, ...]:
-    """The first two of it."""
+    """The first two numbers of the version."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
@@ -57,7 +57,6 @@ def recent(what: str, version: str, least: tuple[int, int]) -> Finding:
     )
 
 
-def some(names: Iterable[str]) -> str:
-    first, *rest = list(names) or [""]
-    shown = [first, *rest[:2]]
-    return ", ".join(shown) + (f" and {len(rest) - 2} more" if len(rest) > 2 else "")
+def some(names: Iterable[str], most: int = 3) -> str:
+    every = list(names)
+    return ", ".join(every[:most]) + (f" and {len(every) - most} more" if len(every) > most else "")

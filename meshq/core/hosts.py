@@ -1,4 +1,8 @@
-"""The destination of a request by its Host: the sidecar's own API, a service of the mesh, or a host outside the mesh."""
+"""The destination of a request by its Host: the sidecar's own API, a service of the mesh, or a host outside the mesh.
+And its source: a foreign web page, or an app, which passes on the `Origin` of its own callers.
+
+A browser sends a page's request to another origin at once only if it has just the few fields that any form could send
+(Fetch standard, section 2.2.2). For all others it asks first, in a preflight, which the sidecar refuses."""
 
 import ipaddress
 from contextlib import suppress
@@ -6,6 +10,7 @@ from enum import Enum
 from urllib.parse import urlsplit
 
 from meshq.core.errors import Code, refuse
+from meshq.core.http import Headers, header
 from meshq.core.names import BadName, HostName, bare_host, parse_host
 from meshq.core.selectors import Address, major_selector
 
@@ -24,18 +29,6 @@ def read_host(host: str, domain: str) -> Address | Whose:
     if name is not None:
         return _address(name)
     return Whose.LOCAL if is_loopback(host) else Whose.STRANGER
-
-
-def is_foreign(origin: str, domain: str) -> bool:
-    """Whether a web page from elsewhere made a request with this `Origin`. `null` (a sandboxed page, a file) counts
-    as elsewhere."""
-    scheme, separator, host = origin.partition("://")
-    if not separator or scheme not in ("http", "https"):
-        return True
-    try:
-        return parse_host(host, domain) is None and not is_loopback(host)
-    except BadName:
-        return True
 
 
 def _address(name: HostName) -> Address:
@@ -69,9 +62,49 @@ def is_loopback(host: str) -> bool:
 
 
 def hosts_of(url: str) -> list[str]:
-    """The hosts of a URL with one or several, `redis://u:p@h1:1,h2,[::1]:2/0`; none for `embedded:`."""
+    """All hosts of a URL such as `redis://u:p@h1:1,h2,[::1]:2/0`; none for `embedded:`."""
     found = []
     for host in urlsplit(url).netloc.rpartition("@")[2].split(","):
         with suppress(ValueError):
             found.append(urlsplit(f"//{host}").hostname or "")
     return [host for host in found if host]
+
+
+_ASKED_FIRST = frozenset({b"traceparent", b"forwarded", b"idempotency-key"})
+_ALL_ASKED_FIRST = (b"x-forwarded-", b"meshq-")
+
+
+def is_foreign(origin: str, domain: str) -> bool:
+    """Whether a web page from elsewhere made a request with this `Origin`. `null` (a sandboxed page, a file) counts as
+    foreign."""
+    scheme, separator, host = origin.partition("://")
+    if not separator or scheme not in ("http", "https"):
+        return True
+    try:
+        return parse_host(host, domain) is None and not is_loopback(host)
+    except BadName:
+        return True
+
+
+def is_preflight(method: bytes, headers: Headers) -> bool:
+    return method == b"OPTIONS" and header(headers, b"access-control-request-method") is not None
+
+
+def is_cross_site(headers: Headers) -> bool:
+    """For requests without `Origin`: links and images. Browsers send `Sec-Fetch-Site` only to hosts that they trust: to
+    localhost, but not to `[::ffff:7f00:1]`, which is the same machine."""
+    host = header(headers, b"host") or b""
+    return header(headers, b"sec-fetch-site") == b"cross-site" or host.startswith(b"[::ffff:")
+
+
+def is_of_an_app(headers: Headers) -> bool:
+    """Whether the request has a field that a page can send only after a preflight."""
+    return any(_asked_first(name.lower(), value) for name, value in headers)
+
+
+def _asked_first(name: bytes, value: bytes) -> bool:
+    if name == b"content-type":
+        return value.partition(b";")[0].strip().lower() == b"application/json"
+    if name == b"authorization":  # a browser adds Basic and Negotiate by itself
+        return value[:7].lower() == b"bearer "
+    return name in _ASKED_FIRST or name.startswith(_ALL_ASKED_FIRST)

@@ -1,4 +1,4 @@
-"""HTTP requests and responses as values, without their framing.
+"""HTTP requests and responses, without their framing.
 
 All parts are bytes, as on the wire. Header names keep their case; compare them lower-cased.
 
@@ -10,18 +10,21 @@ End-to-end fields cross the mesh unchanged and in order. Hop-by-hop fields (RFC 
 `Connection` names, and all `Meshq-*` fields do not. `Meshq-*` fields instruct the app's own sidecar, and no other app
 should trust them.
 
-If an app is called by a path, `/v1/call/<address>/…`, it does not see the beginning of that path. So it is added to
-the app's own URLs in its answer, and the caller can follow them. Reverse proxies do the same (Apache's
-ProxyPassReverse, nginx's proxy_redirect)."""
+An app that is called by path, `/v1/call/<address>/…`, does not see that prefix. So the prefix is added to the app's own
+URLs in its answer, and the caller can follow them. Reverse proxies do the same (Apache's ProxyPassReverse, nginx's
+proxy_redirect)."""
 
 import json
 import re
+from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import unquote_to_bytes, urljoin
 
 Headers = list[tuple[bytes, bytes]]
+
+READS = (b"GET", b"HEAD")
 
 
 class HttpRequest(NamedTuple):
@@ -38,7 +41,7 @@ class HttpRequest(NamedTuple):
 
 @lru_cache(maxsize=64)
 def only_method(method: bytes) -> HttpRequest:
-    """What is left of a request that somebody else has."""
+    """A request with only its method, for `Exchange.forget_request`."""
     return HttpRequest(method, b"", [], None)
 
 
@@ -50,10 +53,42 @@ class HttpResponse(NamedTuple):
     body: bytes = b""
 
 
+class BaseExchange:
+    """The part of meshq.ports.Exchange that HTTP/1, HTTP/2 and the link share. Each has a subclass, which sets the
+    three attributes and adds `respond`. Only HTTP/1 can hand its connection to a successor."""
+
+    __slots__ = ("_connection", "_hangup", "request")
+
+    request: HttpRequest
+    _connection: object
+    """None once the request is answered, or the client has hung up."""
+    _hangup: Callable[[], object] | None
+
+    def on_hangup(self, callback: Callable[[], object]) -> None:
+        if self._connection is not None:
+            self._hangup = callback
+
+    def hung_up(self) -> None:
+        """The connection calls this when nobody will read the answer. Raises whatever the callback raises."""
+        callback, self._connection, self._hangup = self._hangup, None, None
+        if callback is not None:
+            callback()
+
+    def forget_request(self) -> None:
+        self.request = only_method(self.request.method)
+
+    def upgrade(self, protocol: str, successor: Any) -> bool:
+        return False
+
+    def stream(self, response: HttpResponse, successor: Any) -> bool:
+        return False
+
+
 def header(headers: Headers, name: bytes) -> bytes | None:
     """The value of the first field with this lower-case name."""
+    size = len(name)
     for key, value in headers:
-        if key.lower() == name:
+        if len(key) == size and key.lower() == name:
             return value
     return None
 
@@ -66,7 +101,7 @@ class Failure(Enum):
     """Why a request to the app has no response."""
 
     REFUSED = "refused"  # it did not connect: the app never saw the request
-    BROKEN = "broken"  # the connection broke, or what came is not HTTP: the outcome is unknown
+    BROKEN = "broken"  # the connection broke, or the response is not HTTP: the outcome is unknown
     TIMEOUT = "timeout"  # no whole response in time: the outcome is unknown
     TOO_LARGE = "too-large"  # the response is over the limit, or has no end
     CANCELLED = "cancelled"  # we stopped waiting
@@ -78,12 +113,16 @@ class Failed(NamedTuple):
     status: int | None = None
     """The status of a response that was TOO_LARGE."""
     begun: int = 1
-    """How often the app may have begun with the request: twice if a kept connection broke first."""
+    """How often the app may have started the request: twice if a kept-alive connection broke first."""
 
 
-def as_json(body: object) -> HttpResponse:
+def as_json(body: object, status: int = 200) -> HttpResponse:
     data = json.dumps(body, ensure_ascii=False).encode() + b"\n"
-    return HttpResponse(200, [(b"Content-Type", b"application/json")], data)
+    return HttpResponse(status, [(b"Content-Type", b"application/json")], data)
+
+
+def plain_text(body: bytes, status: int = 200) -> HttpResponse:
+    return HttpResponse(status, [(b"Content-Type", b"text/plain; charset=utf-8")], body)
 
 
 def no_such_path(detail: str) -> HttpResponse:
@@ -116,20 +155,28 @@ def problem(
     return HttpResponse(status, headers, data)
 
 
+def error_code(response: HttpResponse) -> str:
+    """The code of an error that `problem` made; "" for any other response."""
+    code = header(response.headers, b"meshq-error") if response.status >= 400 else None
+    return "" if code is None else code.decode("latin-1")
+
+
 TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+"
 VISIBLE = rb'[!"$-~]'
-"""For targets. Without "#", because a fragment never belongs on the request line."""
+"""The characters of a target. "#" is excluded, because a fragment never belongs on the request line."""
 MAX_METHOD = 32
 MAX_NAME = 1024
-"""Bytes of a field's name. Caches keep some thousands of names, and senders choose them."""
+"""Bytes of a field name. Senders choose the names, and caches keep thousands of them."""
 
-_TOKEN_BYTES = bytes(byte for byte in range(256) if re.fullmatch(TOKEN, bytes((byte,))))
-_CONTROL_BYTES = bytes(byte for byte in (*range(32), 127) if byte != ord("\t"))
+_IS_TOKEN = bytes(re.fullmatch(TOKEN, bytes((byte,))) is not None for byte in range(256))
+_IS_CONTROL = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in range(256))
+"""Tables for bytes.translate: 1 for a matching byte, else 0. This is several times quicker than a regular
+expression."""
 _PATH = re.compile(rb"/" + VISIBLE + rb"*")
 
 
 def is_method(method: bytes) -> bool:
-    return 0 < len(method) <= MAX_METHOD and not method.translate(None, _TOKEN_BYTES)
+    return 0 < len(method) <= MAX_METHOD and 0 not in method.translate(_IS_TOKEN)
 
 
 def is_path(path: bytes) -> bool:
@@ -138,7 +185,7 @@ def is_path(path: bytes) -> bool:
 
 def is_target(target: bytes, method: bytes) -> bool:
     """Whether a request to an app may have this target."""
-    return is_path(target) or (target == b"*" and method == b"OPTIONS")
+    return _PATH.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
 
 
 def origin_form(target: bytes) -> bytes:
@@ -152,16 +199,16 @@ def origin_form(target: bytes) -> bytes:
 
 
 def are_names(names: list[bytes]) -> bool:
-    """Whether all are valid names of fields."""
-    joined = b":".join(names)
+    """Whether all `names` are valid field names."""
+    joined = b"".join(names)
     if len(joined) > MAX_NAME and max(map(len, names)) > MAX_NAME:
         return False
-    return joined.translate(None, _TOKEN_BYTES) == b":" * (len(names) - 1) and all(names)
+    return 0 not in joined.translate(_IS_TOKEN) and all(names)
 
 
-def controls(data: bytes) -> int:
-    """How many control characters except tabs it has: no field may have any."""
-    return len(data) - len(data.translate(None, _CONTROL_BYTES))
+def controls(data: bytes) -> bool:
+    """Whether the data has a control character other than a tab. No field may have one."""
+    return 1 in data.translate(_IS_CONTROL)
 
 
 HOP_BY_HOP = frozenset(
@@ -184,7 +231,7 @@ _NOT_NAMED_AWAY = frozenset(
 """Fields that `Connection` may not remove, because they identify the caller or frame its body."""
 
 _TRACE_FIELDS = rb"-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
-# Version 00 ends there; later ones may go on after a hyphen; ff is none.
+# Version 00 ends after these fields; later versions may continue after a hyphen; ff is invalid.
 _TRACEPARENT = re.compile(rb"00" + _TRACE_FIELDS + rb"|(?!00|ff)[0-9a-f]{2}" + _TRACE_FIELDS + rb"(-.*)?")
 
 
@@ -195,7 +242,7 @@ _NOTED = frozenset({b"host", b"origin", b"traceparent", b"idempotency-key", b"pr
 
 
 _AS_CGI = bytes.maketrans(b"-.", b"__")
-"""CGI, WSGI and PHP rename fields so: for their apps, `Meshq_Caller` is `Meshq-Caller`."""
+"""CGI, WSGI and PHP rename fields like this, so their apps cannot tell `Meshq_Caller` from `Meshq-Caller`."""
 
 
 @lru_cache(maxsize=1024)
@@ -272,7 +319,7 @@ _LINKS = frozenset({b"location", b"content-location"})
 _COOKIE = b"set-cookie"
 _SCHEME = re.compile(rb"[a-z][a-z0-9+.-]*:", re.IGNORECASE)
 _APP = "http://app"
-"""Before a path, so that it is not taken for a host."""
+"""Put before a path, so that `urljoin` does not take the path for a host."""
 _BEFORE_PATH = re.compile(rb"(?:(?:https?:)?//([^/?#]*))?", re.IGNORECASE)
 _BARE = re.compile(rb"[^?#]*")
 _MOUNTED = re.compile(rb"\A((?:http://localhost(?::\d+)?)?)/v1/call/[^/?#]+(?=/)")
@@ -290,11 +337,14 @@ class Mount(NamedTuple):
     """Path and query of the request to the app."""
 
 
+def has_links(headers: Headers) -> bool:
+    """Whether an answer has a field that `lead_back` may change."""
+    names = {name.lower() for name, _ in headers}
+    return _COOKIE in names or not names.isdisjoint(_LINKS)
+
+
 def lead_back(headers: Headers, mount: Mount) -> Headers:
     """An answer's fields, with links that the caller can follow."""
-    names = {name.lower() for name, _ in headers}
-    if _COOKIE not in names and names.isdisjoint(_LINKS):
-        return headers
     led = []
     for name, value in headers:
         if name.lower() in _LINKS:
@@ -317,7 +367,7 @@ def _link(url: bytes, mount: Mount) -> bytes:
     if host is None:
         if not url or _SCHEME.match(url):
             return url
-        if not path.startswith(b"/"):  # relative to what the app was asked for; a stored answer is read elsewhere
+        if not path.startswith(b"/"):  # resolve it now, because a stored answer is read at another URL
             path = urljoin(_APP + mount.target.decode("latin-1"), url.decode("latin-1"))[len(_APP) :].encode("latin-1")
         return _with_prefix(path, mount.prefix)
     if host.lower() != mount.seen.lower():

@@ -21,11 +21,11 @@ from meshq.core.names import parse_topic
 
 DAY = 24 * 3600.0
 MAX_ANSWER = 64 * 1024
-"""The largest body of a stored answer. Of a larger answer only the status is stored."""
-MAX_FIELDS = 128 * 1024
+"""The largest body of a stored answer. For a larger answer only the status is stored."""
+MAX_BESIDE_BODY = 128 * 1024
 """Bytes of an encoded answer besides its body. The HTTP adapters take at most 64 KiB of fields."""
 MAX_RESULT = 4 * 1024 * 1024
-"""As MAX_ANSWER, for results: the default of MESHQ_MAX_BODY."""
+"""Like MAX_ANSWER, for results: the default of MESHQ_MAX_BODY."""
 
 
 class Keeping(NamedTuple):
@@ -35,15 +35,15 @@ class Keeping(NamedTuple):
     result: float = 3600.0
     """How long a result is stored, in seconds, like all times here."""
     tombstone: float = DAY
-    """How much longer it is known that there was a result."""
+    """How long an expired result is remembered as expired."""
     tombstones: int = 200_000
-    """The most expired results that are known. Others are unknown calls."""
+    """The most expired results that are remembered. Beyond that, their calls become unknown."""
     started: float = DAY
-    """How long a started call without a result cannot be cancelled."""
+    """How long a call without a result stays marked as started, so that it cannot be cancelled."""
     settled: float = 60.0
-    """The same once there is a result, for a cancellation that is under way."""
+    """How long that mark outlives the result, for a cancellation that is under way."""
     cancelled: float = 26 * DAY
-    """How long a cancelled call is not started: longer than the longest delay and all retries."""
+    """How long a cancellation is remembered: longer than the longest delay and all retries."""
 
 
 SHARE = 3
@@ -58,21 +58,22 @@ def has_room(size: int, own: int, total: int, room: int) -> bool:
 
 def kept_answer(encoded: bytes) -> bool:
     """Whether to store this answer. `encode_answer` has checked its body."""
-    return 0 < len(encoded) <= MAX_ANSWER + MAX_FIELDS
+    return 0 < len(encoded) <= MAX_ANSWER + MAX_BESIDE_BODY
 
 
 def kept_result(encoded: bytes) -> bool:
-    return 0 < len(encoded) <= MAX_RESULT + MAX_FIELDS
+    return 0 < len(encoded) <= MAX_RESULT + MAX_BESIDE_BODY
 
 
 WINDOW = DAY
-"""Seconds."""
+"""Seconds for which an idempotency key is remembered."""
 QUESTIONS = frozenset({"GET", "HEAD", "OPTIONS"})
-"""Always handled, because the answer may change."""
+"""Methods that are handled every time, because the answer may change."""
 _CREDENTIALS = frozenset({b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert"})
-"""The gateway sends the name of a client that it knows, in place of the client's key."""
+"""For a known client the gateway sends the client's name in place of its key."""
 _DIGITS = 32
-"""Of a digest: 128 bits. A collision takes 2^64 tries and harms only its maker, whose name is in the digest."""
+"""Hex digits of a digest (128 bits). A collision takes 2^64 tries and harms only its maker, whose name is in the
+digest."""
 
 
 class Key(NamedTuple):
@@ -83,9 +84,9 @@ class Key(NamedTuple):
     scope: str
     """32 hex digits: the scope in which the key must be unique."""
     digest: str
-    """16 hex digits of the query and body. A repeat must have the same."""
+    """16 hex digits of the query and body. A repeat must have the same digest."""
     each: bool = False
-    """The caller passed on a key that it had received, so the key covers each digest by itself."""
+    """The caller passed on a key that it had received, so each digest counts as a separate request."""
 
 
 def counts(request: Request) -> bool:
@@ -96,8 +97,8 @@ def counts(request: Request) -> bool:
 def key_of(request: Request, caller: str, topic: str, reader: str = "") -> Key:
     """`topic` is the topic of the handling service; `reader` is the subscription of an event.
 
-    A service handles a call once, whatever the version. Each version handles a mirrored copy once, because the copy is
-    to show what that version does. Each reader handles an event once, and once more in each replay."""
+    A service handles a call once, whatever the version. Each version handles a mirrored copy once, because the copy
+    should show what that version does. Each reader handles an event once, and once more in each replay."""
     service = parse_topic(topic)[0]
     if request.event:
         what = f"{topic} {reader} {request.replay_ms} {request.event}"
@@ -116,7 +117,7 @@ def credentials(headers: Headers) -> str:
 
 
 def principal(headers: Headers) -> bytes:
-    """The user of a request, by its own word. A refreshed token gives the same user."""
+    """The user that a request claims, unverified. A refreshed token gives the same user."""
     scheme, _, token = (header(headers, b"authorization") or b"").partition(b" ")
     try:
         match scheme.lower():
@@ -141,8 +142,7 @@ def _digest(*parts: bytes) -> str:
 
 
 def final(status: int) -> bool:
-    """Whether the answer says that something was done. After any other answer, the next message with the key is
-    handled."""
+    """Whether the answer reports success. After any other answer, the next message with the key is handled."""
     return 200 <= status < 400
 
 

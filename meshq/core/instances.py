@@ -27,13 +27,13 @@ TTL_MS = 15_000
 RENEW_EVERY = 5.0
 """Seconds between renewals, with 10 % jitter. Two renewals may be lost before the lease runs out."""
 FORGET_AFTER_MS = 600_000
-"""When an instance that is down is deleted."""
+"""An instance that is down is deleted after this time."""
 PAUSE_KEPT_MS = 30 * 24 * 3_600_000
 """How long an operator's pause is kept for an instance that left. Most ids never come back."""
 
 
 ADMIN = "meshq-admin"
-"""The endpoint of an instance that is its sidecar's admin port, for Prometheus and `meshq trace`."""
+"""The name of the endpoint for the sidecar's admin port, which Prometheus and `meshq trace` use."""
 
 
 class State(Enum):
@@ -62,14 +62,14 @@ class Pause(NamedTuple):
 
     reason: str = ""
     until_ms: int | None = None
-    """By the registry's clock; None: until somebody ends the pause."""
+    """By the registry's clock; None: until resumed."""
 
     def holds(self, now_ms: int) -> bool:
         return self.until_ms is None or now_ms < self.until_ms
 
 
 class Commands(NamedTuple):
-    """An operator's orders to an instance, which cannot end them itself."""
+    """An operator's orders to an instance, which the instance cannot revoke."""
 
     pause: Pause | None = None
     """The pause stays when another process registers with the same id."""
@@ -97,7 +97,7 @@ class Instance:
     endpoints: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
     """Protocol -> `host:port` or a URL of the app itself, for DNS and for people."""
     ttl_ms: int = 0
-    """The time of its lease; 0: the registry's default."""
+    """The duration of its lease; 0: the registry's default."""
     pause: Pause | None = None
     """The instance's own pause."""
     commands: Commands = Commands()  # noqa: RUF009
@@ -109,13 +109,13 @@ class Current(NamedTuple):
     """The registry's record of a service's current major (core/current.py)."""
 
     revision: int
-    """Grows with each change. The later of two records holds, and the first of two changes to one record."""
+    """Grows with each change. The later of two records wins; of two changes to the same record, the first wins."""
     major: int
     workload: str = ""
     asleep: bool = False
-    """It was scaled to zero, so it has not ended."""
+    """The major was scaled to zero, and has not ended."""
     chosen: bool = False
-    """An operator chose it: it holds while the route policy has this `current`."""
+    """An operator chose the major. The record holds while the route policy has this `current`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,12 +139,13 @@ class Renewal(NamedTuple):
 
     now_ms: int
     revision: int
-    """The picture's revision. A watcher with another one is behind."""
+    """The picture's revision. A watcher with another revision is behind."""
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The picture of the mesh at one moment. `revision` grows with every visible change; renewals are none."""
+    """The picture of the mesh at one moment. `revision` grows with every visible change; a renewal is not a visible
+    change."""
 
     revision: int
     services: Mapping[str, ServiceRecord]
@@ -156,8 +157,8 @@ class Snapshot:
     """Service -> when its policy was set or removed, by the registry's clock. The later of two policies holds, even
     if the registry lost it."""
     epoch: str = ""
-    """Names the registry's data. After a loss the epoch is another one; the part before the hyphen changes only if
-    all data were lost."""
+    """Identifies the registry's data. The epoch changes after a loss; the part before the hyphen changes only if all
+    data were lost."""
     holding: bool = False
     """So many leases ran out at once that the registry is probably to blame: their instances stay `suspect`."""
 
@@ -167,14 +168,14 @@ class Snapshot:
 
 
 EMPTY = Snapshot(-1, MappingProxyType({}))
-"""Before the registry's first answer. An empty mesh has revision 0."""
+"""The picture before the registry's first answer. An empty mesh has revision 0."""
 
 
 def visible_state(
     told: State, pause: Pause | None, commands: Commands, now_ms: int, *, expired: bool, evicted: bool
 ) -> State:
-    """The state that readers see of an instance whose own state is `told`. `expired`: its lease ran out; `evicted`:
-    it was given up. Only a ready instance becomes suspect, because suspects still get messages."""
+    """The visible state of an instance whose own state is `told`. `expired`: its lease ran out; `evicted`: it was given
+    up. Only a ready instance becomes suspect, because suspects still get messages."""
     if evicted:
         return State.DOWN
     if told is State.DRAINING:
@@ -190,19 +191,19 @@ def lowest_ready(instances: Iterable[Instance], major: int) -> Version | None:
 
 
 GUARD_SHARE = 0.15
-"""If more than this part of all leases have run out, no instance is given up."""
+"""If more than this fraction of all leases have run out, no instance is given up."""
 GUARD_COUNT = 3
 """This many leases may run out in any mesh."""
 GUARD_AFTER_RETURN_MS = 2 * TTL_MS
 """How long no instance is given up after the registry restarted, or after an expired lease was renewed: both show
 that the registry or the network was at fault, and all instances need time to renew."""
 QUIET_AGAIN = 4
-"""Times GUARD_AFTER_RETURN_MS between the beginnings of two such quiet times, so that one unsteady instance cannot
-stop everything."""
+"""Two such quiet times begin at least this many times GUARD_AFTER_RETURN_MS apart, so that one flapping instance cannot
+block all evictions."""
 GUARD_MOST_MS = FORGET_AFTER_MS
 """After this silence an instance is given up in any case. A quiet time after a return does not count."""
 SHARE_A_SECOND = 0.15
-"""The largest part of all leases that is given up within one second. One always may be."""
+"""The largest fraction of all leases that is given up within one second, but at least one lease."""
 SECOND_MS = 1000
 
 
@@ -217,8 +218,8 @@ def allowance(leases: int) -> int:
 
 
 def given_up_at(last_seen_ms: int, deadline_ms: int, ttl_ms: int, *, held: bool, quiet_ms: int = 0) -> int:
-    """When an instance is given up whose lease runs out at `deadline_ms`. `held`: the guard holds. `quiet_ms`: the
-    end of the quiet time after the last return, or 0."""
+    """When to give up an instance whose lease runs out at `deadline_ms`. `held`: the guard holds. `quiet_ms`: the end
+    of the quiet time after the last return, or 0."""
     lost_ms = max(deadline_ms + ttl_ms, quiet_ms)
     return max(lost_ms, max(last_seen_ms, quiet_ms) + GUARD_MOST_MS) if held else lost_ms
 
@@ -234,7 +235,7 @@ class Circumstances(NamedTuple):
     ordered_pause: bool = False
     """An operator paused it."""
     draining: bool = False
-    """Once draining, it drains until its process ends."""
+    """An instance that has begun to drain never stops draining."""
     waiting: bool = False
     """It waits for services of MESHQ_WAIT_FOR."""
     fenced: bool = False
@@ -243,7 +244,7 @@ class Circumstances(NamedTuple):
 
 class Standing(NamedTuple):
     told: State
-    """The state for the registry, which stores pauses apart because they have an end and an author."""
+    """The state for the registry, which stores pauses separately because they have an end and an author."""
     state: State
     """The state that readers see."""
     consumes: bool
@@ -265,7 +266,7 @@ def _told(here: Circumstances) -> State:
 
 
 def panics(service: ServiceRecord) -> bool:
-    """Whether all instances are unhealthy, except those that leave or left. Then the probes or a common dependency are
-    probably at fault. Calls wait in their queues, unless the route policy says whenAbsent: fail."""
+    """Whether all instances are unhealthy, apart from those that are draining or down. Then the probes or a common
+    dependency are probably at fault. Calls wait in their queues, unless the route policy says whenAbsent: fail."""
     states = {i.state for i in service.instances if i.majors} - {State.DOWN, State.DRAINING}
     return states == {State.UNHEALTHY}

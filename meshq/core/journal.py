@@ -1,10 +1,8 @@
-"""What one instance remembers of the latest messages: when it sent them, how each attempt at its app went, what became
-of them. `meshq trace` puts together what all instances remember of one message.
+"""One instance's record of its latest messages: when it sent them, how each attempt at its app went, and their outcome.
+`meshq trace` merges the entries of all instances for one message.
 
-Two entries are made for a call, so an entry is a plain tuple of values that are there anyway. It gets its names (`Sent`,
-`Tried`) when somebody asks. What went wrong has a place of its own: it is asked about most, and must not be pushed out by
-thousands of messages that went well.
-"""
+Every call makes two entries, so an entry is a plain tuple of existing values, and becomes a `Sent` or `Tried` only when
+it is read. Failures are kept separately: they are looked up most, and thousands of successes must not push them out."""
 
 import re
 from collections import deque
@@ -24,9 +22,9 @@ LONGEST_PATH = 200
 MOST = MOST_BYTES // LARGEST // 5
 """Entries of each of the five kinds."""
 SHORTEST_ID = 12
-"""Characters of an id that stand for it. With fewer one could find the messages of others by trying."""
+"""The shortest prefix that finds an id. With fewer characters the messages of others could be found by guessing."""
 _RANDOM = re.compile(r"[0-9a-f]{32}")
-"""How the ids begin that meshq makes."""
+"""The beginning of every id that meshq makes."""
 LOOKED_AT = 500
 
 THEN = {
@@ -39,7 +37,7 @@ THEN = {
     Problem: "refused",
     Drop: "expired",
 }
-"""What was decided after an attempt, or instead of one."""
+"""The name of each decision that follows or replaces an attempt."""
 
 
 class Sent(NamedTuple):
@@ -48,33 +46,33 @@ class Sent(NamedTuple):
     id: str
     at: float
     until: float
-    """When its sender had an answer, or a receipt."""
+    """When the sender got an answer or a receipt."""
     topic: str
     code: str
-    """As in metrics: a status, an error code of the mesh, `hung-up`."""
+    """A status, a mesh error code or `hung-up`, as in the metrics."""
     method: str
     path: bytes
     delay: int | None
-    """Seconds in which it is not delivered; None: its sender waits for the answer."""
+    """Seconds before the delivery; None: a waited call."""
 
 
 class Tried(NamedTuple):
-    """An attempt at this app, or what was decided without one."""
+    """An attempt at this app, or a decision made without an attempt."""
 
     id: str
     sent_ms: int | None
-    """When it was sent for the first time, mesh time."""
+    """When the message was first sent, in mesh time."""
     fetched: float
-    """When this instance got it from its queue."""
+    """When this instance got the message from its queue."""
     at: float
     until: float
     topic: str
     attempt: int
     replays: int
     code: int | str | None
-    """The app's status, or how it failed (http.Failure); None: it was not asked."""
+    """The app's status, or the kind of failure (http.Failure); None: the app was not called."""
     then: type
-    """Of THEN."""
+    """A key of THEN."""
     delay: int
     """Seconds until the next attempt."""
 
@@ -90,7 +88,7 @@ class Fact(NamedTuple):
 
 
 def sent_ms(request: Request) -> int | None:
-    """When it was sent for the first time, mesh time; None where the message does not say."""
+    """When the request was first sent, in mesh time; None if it does not say."""
     if request.accepted_ms is not None:
         return request.accepted_ms
     if request.deadline_ms is None or request.left_ms is None:
@@ -99,23 +97,23 @@ def sent_ms(request: Request) -> int | None:
 
 
 def is_meant(ident: str, asked: str) -> bool:
-    """`asked` is the id of a message, or how an id made by meshq begins: the ids of other publishers could be guessed.
-    The callback with a result has an id that begins with that of its message."""
+    """Whether `asked` is the id `ident`, or a prefix of it. Prefixes match only ids that meshq made, because other
+    publishers' ids could be guessed. A callback's id begins with the id of its call, so a prefix finds both."""
     if ident == asked:
         return True
     return len(asked) >= SHORTEST_ID and ident.startswith(asked) and _RANDOM.match(ident) is not None
 
 
 Listener = Callable[[Sent | Tried, Request | None, HttpResponse | Failed | None], None]
-"""Gets each entry; of an attempt also the request and its outcome."""
+"""Gets each entry and, for an attempt, also the request and its outcome."""
 
 
 class Journal:
     def __init__(self, most: int = MOST) -> None:
         self._answered: deque[tuple[Any, ...]] = deque(maxlen=most)
-        """Sent, and its sender had a good answer."""
+        """Waited calls that succeeded."""
         self._sent: deque[tuple[Any, ...]] = deque(maxlen=most)
-        """Sent, and durable, or without a good answer."""
+        """Durable messages, and waited calls that failed."""
         self._handled: deque[tuple[Any, ...]] = deque(maxlen=most)
         self._failed: deque[tuple[Any, ...]] = deque(maxlen=most)
         self._facts: deque[Fact] = deque(maxlen=most)
@@ -125,7 +123,7 @@ class Journal:
     def sent(
         self, ident: str, at: float, until: float, topic: str, code: str, method: str, path: bytes, delay: int | None
     ) -> None:
-        """As Sent has it. A code from 4 on is a failure: all that are words come after the figures."""
+        """The arguments are the fields of Sent. Failure codes sort from "4" on, because letters come after digits."""
         entries = self._answered if code < "4" and delay is None else self._sent
         entry = ident, at, until, topic, code, method, path[:LONGEST_PATH], delay
         entries.append(entry)
@@ -150,28 +148,26 @@ class Journal:
             code = None if outcome is None else outcome.failure.value
             entries = self._failed
         delay = decision.delay if isinstance(decision, Again) else 0
-        entry = (
-            *(request.id, sent_ms(request), fetched, at, until, topic, request.attempt, request.replays),
-            *(code, kind, delay),
-        )
+        ident, attempt, replays = request.id, request.attempt, request.replays
+        entry = ident, sent_ms(request), fetched, at, until, topic, attempt, replays, code, kind, delay
         entries.append(entry)
         if self.listeners:
             self._tell(Tried(*entry), request, outcome)
 
     def _tell(self, entry: Sent | Tried, request: Request | None, outcome: HttpResponse | Failed | None) -> None:
-        for listener in tuple(self.listeners):  # one that has heard enough goes
+        for listener in tuple(self.listeners):  # a listener may remove itself
             listener(entry, request, outcome)
 
     def fact(self, ident: str, at: float, what: str, topic: str, detail: str) -> None:
         self._facts.append(Fact(ident, at, what, topic, detail))
 
     def steps(self, ident: str, now: float, now_ms: int) -> Iterator[dict[str, Any]]:
-        """The entries of a message, as JSON with times in Unix milliseconds. `ident`: see `is_meant`. `now` is of the monotonic
-        clock, `now_ms` of the mesh's."""
+        """The entries of a message, as JSON with times in Unix milliseconds. `ident`: see `is_meant`. `now` is
+        monotonic time, `now_ms` mesh time."""
         return chain.from_iterable(self.look(ident, now, now_ms))
 
     def look(self, ident: str, now: float, now_ms: int) -> Iterator[list[dict[str, Any]]]:
-        """The `steps`, in a list for each LOOKED_AT entries, so that an event loop can do something else in between."""
+        """Like `steps`, but yields a list per LOOKED_AT entries, so that the event loop can run in between."""
 
         def when(at: float) -> int:
             return int(now_ms - (now - at) * 1000)
@@ -184,12 +180,17 @@ class Journal:
             (self._facts, _fact),
         )
         for entries, told in kinds:
-            left = iter(tuple(entries))  # others come in between
+            left = iter(tuple(entries))  # a copy, because entries are added between yields
             while some := list(islice(left, LOOKED_AT)):
                 yield [told(entry, when) for entry in some if is_meant(entry[0], ident)]
 
 
 When = Callable[[float], int]
+
+
+def shown_request(method: str, target: bytes) -> str:
+    """`GET /orders/7`, without the query."""
+    return f"{method} {target.partition(b'?')[0].decode('latin-1')}".strip()
 
 
 def _sent(entry: tuple[Any, ...], when: When) -> dict[str, Any]:
@@ -201,7 +202,7 @@ def _sent(entry: tuple[Any, ...], when: When) -> dict[str, Any]:
         "seconds": round(sent.until - sent.at, 6),
         "topic": sent.topic,
         "code": sent.code,
-        "request": f"{sent.method} {sent.path.partition(b'?')[0].decode('latin-1')}".strip(),
+        "request": shown_request(sent.method, sent.path),
         "durable": sent.delay is not None,
         "dueAt": when(sent.until + (sent.delay or 0)),
     }

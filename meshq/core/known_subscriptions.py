@@ -10,8 +10,9 @@ UNWANTED_MS = 30_000
 """After this time without a report by an instance, a subscription counts as unwanted. Instances report every
 EVERY_SECONDS."""
 EVERY_SECONDS = 10.0
-BY_EVENT = "/.meshq/on/"
-"""Under this path an app on the SDK takes every event that it has a handler for, whatever the subscription's name."""
+EVENTS_PATH = "/.meshq/on/"
+"""The sidecar delivers events to an app on the SDK under this path, followed by the subscription's name. The app takes
+every event that it has a handler for, whatever that name."""
 
 
 class Known(NamedTuple):
@@ -20,7 +21,7 @@ class Known(NamedTuple):
     by_app: bool
     """The app made the subscription, and may make it again; else it is from the settings."""
     idle_ms: int = 0
-    """Since the last report by an instance."""
+    """The time since an instance last reported the subscription."""
 
     @property
     def field(self) -> str:
@@ -30,7 +31,7 @@ class Known(NamedTuple):
 
     @property
     def by_event(self) -> bool:
-        return self.by_app and BY_EVENT in self.subscription.path
+        return self.by_app and EVENTS_PATH in self.subscription.path
 
     @property
     def unwanted(self) -> bool:
@@ -42,8 +43,8 @@ def as_json(known: Known) -> dict[str, Any]:
 
 
 def read(given: object, idle_ms: int = 0) -> Known:
-    """Read `as_json`. Raises ValueError."""
+    """The inverse of `as_json`. Raises ValueError."""
     if not isinstance(given, dict) or type(given.get("major")) is not int or type(given.get("byApp")) is not bool:
-        raise ValueError("it does not say of which major version it is, and who made it")
+        raise ValueError("it lacks its major version or its origin (major, byApp)")
     about = {key: value for key, value in given.items() if key not in ("major", "byApp")}
     return Known(given["major"], parse(about), given["byApp"], idle_ms)

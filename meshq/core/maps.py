@@ -1,31 +1,31 @@
-"""Reads a map that somebody wrote in YAML or JSON, and gathers every fault in it."""
+"""Reads a hand-written map from YAML or JSON, and collects every fault in it."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
+
+from meshq.core.names import parse_major
+
+MAX_MAJORS = 100
+"""The most majors in one list or map of a policy."""
 
 _T = TypeVar("_T")
 
 
 class BadMap(ValueError):
-    """All faults of a map that somebody wrote: (key, sentence)."""
+    """All faults of a map, as (key, message)."""
 
     def __init__(self, faults: list[tuple[str, str]]) -> None:
         super().__init__("; ".join(f"{key}: {message}" if key else message for key, message in faults))
         self.faults = faults
 
 
-class BadPolicy(BadMap):
-    """The faults of a policy."""
-
-
 class MapReader:
-    """Reads a map key by key and gathers the faults, which it raises as `error`."""
+    """Reads a map key by key and gathers the faults."""
 
-    def __init__(self, given: object, keys: tuple[str, ...], example: str, error: type[BadMap] = BadPolicy) -> None:
+    def __init__(self, given: object, keys: tuple[str, ...], example: str) -> None:
         if not isinstance(given, Mapping):
-            raise error([("", f"give a map such as {example}")])
+            raise BadMap([("", f"give a map such as {example}")])
         self._given = given
-        self._error = error
         self.faults = [(shown(key), _no_such_key(key, keys)) for key in given if key not in keys]
 
     def take(self, key: str, read: Callable[[Any], _T], default: _T) -> _T:
@@ -34,26 +34,53 @@ class MapReader:
             return default
         try:
             return read(value)
-        except BadPolicy as error:
-            self.faults += [(f"{key}.{inner}" if inner else key, message) for inner, message in error.faults]
         except ValueError as error:
-            self.faults.append((key, str(error)))
+            self.faults += _faults_at(key, error)
         return default
 
     def take_all(self, read: Callable[[], _T], default: _T) -> _T:
         """Read several keys of this map at once."""
         try:
             return read()
-        except BadPolicy as error:
+        except BadMap as error:
             self.faults += error.faults
         return default
+
+    def require(self, *keys: str) -> None:
+        self.faults += [(key, "is required") for key in keys if self._given.get(key) is None]
 
     def well(self, key: str) -> bool:
         return all(fault.partition(".")[0] != key for fault, _ in self.faults)
 
     def end(self) -> None:
         if self.faults:
-            raise self._error(self.faults)
+            raise BadMap(self.faults)
+
+
+def read_each(
+    items: Iterable[Any],
+    read: Callable[[Any], _T],
+    together: Callable[[list[_T]], list[str]] = lambda found: [],
+    place: Callable[[int, Any], str] = lambda number, item: "",
+) -> tuple[_T, ...]:
+    """Read a list. `together` finds conflicts among the valid items; `place` begins the fault of an item. Raises
+    ValueError with every fault."""
+    found, faults = [], []
+    for number, item in enumerate(items, 1):
+        try:
+            found.append(read(item))
+        except ValueError as error:
+            faults.append(f"{place(number, item)}{error}")
+    faults += together(found)
+    if faults:
+        raise ValueError("; ".join(faults))
+    return tuple(found)
+
+
+def _faults_at(key: str, error: ValueError) -> list[tuple[str, str]]:
+    """The faults of the value at `key`, which may be a map itself."""
+    faults = error.faults if isinstance(error, BadMap) else [("", str(error))]
+    return [(f"{key}.{inner}" if inner else key, message) for inner, message in faults]
 
 
 def shown(value: object) -> str:
@@ -61,7 +88,7 @@ def shown(value: object) -> str:
 
 
 def _no_such_key(key: object, keys: tuple[str, ...]) -> str:
-    from difflib import get_close_matches  # only those who mistyped pay for it
+    from difflib import get_close_matches  # imported only after a typo
 
     close = get_close_matches(str(key)[:40], keys, n=1, cutoff=0.6)
     return f"no such key; did you mean {close[0]}?" if close else f"no such key; choose from {', '.join(keys)}"
@@ -71,3 +98,35 @@ def parse_flag(value: object) -> bool:
     if not isinstance(value, bool):
         raise ValueError("give true or false")  # noqa: TRY004 - as for wrong values
     return value
+
+
+def read_major(value: object) -> int:
+    if isinstance(value, bool) or not isinstance(value, int | str):
+        raise ValueError(f'{shown(value)!r} is not a major version such as "2"')  # noqa: TRY004 - as for wrong values
+    return parse_major(str(value))
+
+
+def read_majors(given: Iterable[object]) -> list[int]:
+    listed = list(given)
+    if len(listed) > MAX_MAJORS:
+        raise ValueError(f"{len(listed)} versions are more than {MAX_MAJORS}")
+    majors = [read_major(each) for each in listed]
+    twice = sorted({major for major in majors if majors.count(major) > 1})
+    if twice:
+        raise ValueError(f"{twice[0]} is named twice")
+    return majors
+
+
+def read_by_major(value: object, read: Callable[[int, Any], _T], otherwise: str) -> dict[int, _T]:
+    """Read a map whose keys are major versions. `otherwise` is the error message if `value` is not a map."""
+    if not isinstance(value, Mapping):
+        raise ValueError(otherwise)  # noqa: TRY004
+    faults, found = [], {}
+    for major, given in zip(read_majors(value), value.values(), strict=True):
+        try:
+            found[major] = read(major, given)
+        except ValueError as error:
+            faults += _faults_at(str(major), error)
+    if faults:
+        raise BadMap(faults)
+    return dict(sorted(found.items()))

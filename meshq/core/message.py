@@ -8,12 +8,14 @@ A body has one or more records, one after the other. This version sends one and 
     header   a msgpack map with short string keys, below
     payload  the HTTP body, raw; empty if there is none
 
-The payload is not part of the map. So a large one is neither scanned nor copied twice, and msgpack never parses more than
-MAX_HEADER. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the default. A
-`word` is a str of visible ASCII, because it becomes the value of a header. Test vectors: tests/vectors/message-v1.json.
+The payload is not part of the map. So a large one is neither scanned nor copied twice, and msgpack never parses more
+than MAX_HEADER. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the
+default. A `word` is a str of visible ASCII, because it becomes the value of a header. Test vectors:
+tests/vectors/message-v1.json.
 
-So a release may add keys and error codes, and older ones still understand its messages. Any other change needs wire version
-2: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE mean the same in every version.
+So a release may add keys and error codes, and older ones still understand its messages. Any other change needs wire
+version 2: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE mean the same in every
+version.
 
     every record
       k   str   kind: "q" request, "r" response, "f" fault (an error by meshq itself), "x" dead letter
@@ -23,15 +25,15 @@ So a release may add keys and error codes, and older ones still understand its m
       p   bin   origin-form target: path and query as the caller wrote them
       h   array field names and values in turn, all bin
       e   bool  the request had a body (possibly empty); default: payload is not empty
-      f   word  the calling service, by its own word
+      f   word  the calling service, as it claims; unverified
       s   str   selector that the receiver must satisfy; absent if the topic is enough
       d   uint  deadline, mesh time in Unix milliseconds; absent: none
       w   uint  milliseconds left until the deadline when the message was sent
       n   uint  attempt, default 1
       o   uint  how often receivers outside the selector returned the message, default 0
       c   word  the proved caller; trusted only in a message that the receiving service or an operator published
-      a   uint  a durable message: when it was accepted, mesh time in Unix milliseconds. Nobody waits, so it is retried, and
-                becomes a dead letter in the end. Absent: a waited call, which has no v, b, r and j
+      a   uint  a durable message: when it was accepted, mesh time in Unix milliseconds. It is retried, and in the
+                end becomes a dead letter. Absent: a waited call, which has no v, b, r, j or y
       x   str   ordering key, 1 to 200 characters without control characters
       z   bool  a copy for a route policy's `mirror`, whose answer nobody gets; default false
       l   uint  an event from a log: when the replay began that copied it, mesh time in Unix milliseconds; default 0
@@ -70,12 +72,13 @@ So a release may add keys and error codes, and older ones still understand its m
       u   word  the sender, if the broker or our own service proved it
       g   uint  the size of the broker message, if the payload is only its beginning; default 0: it is complete
 
-AMQP properties repeat the fields that brokers and operators need (message_id, type, reply_to, expiration, user_id). A header
-table would cost more to encode than all of this. meshq makes no message with another content type than CONTENT_TYPE."""
+AMQP properties repeat the fields that brokers and operators need (message_id, type, reply_to, expiration, user_id). A
+header table would cost more to encode than all of this. meshq makes no message with another content type than
+CONTENT_TYPE."""
 
 import re
 import struct
-from functools import lru_cache
+from itertools import chain
 from typing import Any, NamedTuple
 
 import msgpack
@@ -86,7 +89,7 @@ from meshq.core.http import Headers, are_names, controls, is_method, is_path, is
 CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
 WIRE_VERSION = 1
 LATER_VERSIONS = range(WIRE_VERSION + 1, 9)
-"""A text may begin with a larger byte."""
+"""From 9 (a tab) on, the first byte may be that of a plain text."""
 MAX_HEADER = 256 * 1024
 """Bytes of one record's header. The HTTP adapters accept at most 64 KiB of fields, so later versions have room."""
 MAX_FIELDS = 512
@@ -97,14 +100,9 @@ MAX_AGAIN = 4096
 
 _PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
-"""msgpack.packb makes a buffer of 256 KiB each time, which may come from the system and go back to it."""
+"""One shared packer: msgpack.packb allocates a buffer of 256 KiB for every call, often from the operating system."""
 _ID = re.compile(r"[A-Za-z0-9_-]{1,64}", re.ASCII)
 _PLAIN = re.compile(r"[\x21-\x7e]*", re.ASCII)
-
-
-@lru_cache(maxsize=4096)  # the same names of services come again and again
-def _is_plain(text: str) -> bool:
-    return _PLAIN.fullmatch(text) is not None
 
 
 def can_be_left(text: str) -> bool:
@@ -117,11 +115,11 @@ class DecodeError(ValueError):
 
 
 class LaterVersion(DecodeError):
-    """A later release made these bytes. Another instance may be able to read them."""
+    """A later release wrote this message. Another instance may be able to read it."""
 
 
 Which = tuple[str, int, int, int]
-"""The id, the attempt and the replay. Together they identify a message."""
+"""The id, the attempt, `replays` and `replay_ms`. Together they identify a message."""
 
 
 class Request(NamedTuple):
@@ -147,17 +145,17 @@ class Request(NamedTuple):
     """A copy of a call that another version handles. Nobody gets its answer, and if it cannot be handled it is dropped.
     So it has no `reply_to`, `callback` or `answer_to`. The app sees `Meshq-Mirror: 1`."""
     replay_ms: int = 0
-    """0: no event, or an event that was not copied from a log."""
+    """When the replay began that copied this event from a log, in mesh time; 0 for any other message."""
     passed_on: bool = False
     """The caller got this idempotency key with another request, and did not choose it."""
     prefix: bytes = b""
     broke: int = 0
-    """For a waited call every break counts. For a durable message a break counts only if others were cut off with
-    it."""
+    """How often an instance broke off with this message. For a waited call every break counts; for a durable message
+    only a break that cut off other messages too."""
     unversioned: bool = False
     again: str = ""
-    """The app's `Meshq-Again` from the last attempt. The app gets it back with the next one. For a waited call the store
-    keeps it, under the idempotency key."""
+    """The app's `Meshq-Again` from the last attempt. The app gets it back with the next one. For a waited call the
+    store keeps it, under the idempotency key."""
 
     @property
     def durable(self) -> bool:
@@ -219,7 +217,7 @@ def is_id(text: str) -> bool:
 
 
 def _sparse(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
-    """(key, place in the tuple, default) for the keys that are written only if the value is not the default."""
+    """(key, index in the tuple, default) for the keys that are written only if the value is not the default."""
     return [(key, record._fields.index(name), record._field_defaults[name]) for key, name in keys.items()]
 
 
@@ -236,7 +234,7 @@ _DEAD_LETTER = _sparse(DeadLetter, s="status", e="excerpt", n="attempts", u="sen
 def _add(header: dict[str, Any], message: Message, sparse: list[tuple[str, int, Any]]) -> dict[str, Any]:
     for key, place, default in sparse:
         value = message[place]
-        if value != default:
+        if value is not default and value != default:  # the first test is quicker, and mostly enough
             header[key] = value
     return header
 
@@ -321,7 +319,7 @@ def _record(header: dict[str, Any], payload: bytes) -> bytes:
 
 
 def _flat(headers: Headers) -> list[bytes]:
-    return [part for field in headers for part in field]
+    return list(chain.from_iterable(headers))
 
 
 def _no_extension(code: int, data: bytes) -> Any:
@@ -356,9 +354,9 @@ def _message(header: bytes, payload: bytes) -> Message:
 def _request(ident: str, fields: dict[str, Any], payload: bytes) -> Request:
     get = fields.get
     method, target = get("m"), get("p")
-    if not isinstance(method, str) or not method.isascii() or not is_method(method.encode()):
+    if not isinstance(method, str) or not method.isascii() or not is_method(verb := method.encode()):
         raise DecodeError("field m is not a method")
-    if not isinstance(target, bytes) or not is_target(target, method.encode()):
+    if not isinstance(target, bytes) or not is_target(target, verb):
         raise DecodeError("field p is not the path of a request")
     accepted_ms = _number(fields["a"], "a") if "a" in fields else None
     return Request(
@@ -475,15 +473,17 @@ def _path(value: Any, name: str) -> bytes:
 def read_headers(flat: Any) -> Headers:
     if not isinstance(flat, list) or len(flat) % 2:
         raise DecodeError("field h is not an array of names and values")
-    if flat and set(map(type, flat)) != {bytes}:
-        raise DecodeError("field h has something else than bytes in it")
-    pairs = iter(flat)
-    headers = list(zip(pairs, pairs, strict=True))
-    if controls(b"".join(flat)):
-        raise DecodeError("field h has a control character in it")
-    if not are_names(flat[::2]):
-        raise DecodeError("field h has a name in it that no header field can have")
-    return headers
+    if not flat:
+        return []
+    names, values = flat[::2], flat[1::2]
+    try:
+        if controls(b"".join(values)):
+            raise DecodeError("field h has a control character in it")
+        if not are_names(names):
+            raise DecodeError("field h has a name in it that no header field can have")
+    except TypeError:  # join accepts no msgpack type but bytes
+        raise DecodeError("field h has something other than bytes in it") from None
+    return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time
 
 
 def _text(value: Any, name: str, longest: int) -> str:
@@ -494,9 +494,10 @@ def _text(value: Any, name: str, longest: int) -> str:
 
 def _plain(value: Any, name: str, longest: int) -> str:
     """A text that becomes a header's value. A line break in it would begin another header."""
-    if not _is_plain(_text(value, name, longest)):
-        raise DecodeError(f"field {name} has something else than visible ASCII in it")
-    return str(value)
+    text = _text(value, name, longest)
+    if not text.isascii() or not text.isprintable() or " " in text:
+        raise DecodeError(f"field {name} has something other than visible ASCII in it")
+    return text
 
 
 def _number(value: Any, name: str) -> int | None:

@@ -10,7 +10,7 @@ RESERVED = frozenset(["reply", "log", "delay", "dead", "return", "lost", "calls"
 """Words that would be ambiguous in names of queues and exchanges."""
 
 OPERATOR = "meshq-control"
-"""The name of the control API and the command line, at the broker and at the apps that they call."""
+"""The name under which the control API and the command line appear at the broker and to the apps that they call."""
 
 MAX_EVENT = 120
 MAX_INSTANCE = 63
@@ -37,7 +37,7 @@ class BadName(ValueError):
 
 
 class Version(NamedTuple):
-    """A SemVer version. `key()` gives the order, the tuple does not."""
+    """A SemVer version. Sort by `key()`, not as a tuple."""
 
     major: int
     minor: int
@@ -97,7 +97,7 @@ def check_instance(text: str) -> str:
 
 
 def clean_instance(text: str) -> str:
-    """Any text as an instance id."""
+    """Turn any text into an instance id."""
     cleaned = re.sub(r"[^a-z0-9-]", "-", text.lower(), flags=re.ASCII)[:MAX_INSTANCE]
     return f"i-{cleaned}"[:MAX_INSTANCE] if not cleaned or _VERSION_LIKE.fullmatch(cleaned) else cleaned
 
@@ -115,7 +115,7 @@ def workload_of(pod: str) -> str:
 
 
 def topic(service: str, major: int) -> str:
-    """The topic of a service's major version, and of an event's."""
+    """The topic of a major version of a service or an event."""
     return f"{service}.v{major}"
 
 
@@ -124,7 +124,7 @@ def parse_topic(text: str) -> tuple[str, int]:
     name, dot, major = text.rpartition(".v")
     if not dot:
         raise BadName(f"{text[:130]!r} is not a topic such as orders.v2")
-    return check_event(name), parse_major(major)  # every service name is one that an event could have
+    return check_event(name), parse_major(major)  # every service name is also a valid event name
 
 
 class HostName(NamedTuple):
@@ -193,15 +193,15 @@ def parse_event(text: str) -> EventAddress:
 
 
 def parse_server(text: str, default_port: int) -> tuple[str, int]:
-    """`rabbit-0`, `rabbit-0:5672`, `[::1]:5672` -> host and port. Raises ValueError without the text, which may be
-    part of a password that has a / in it."""
+    """`rabbit-0`, `rabbit-0:5672`, `[::1]:5672` -> host and port. Raises ValueError, which omits the text: it may be
+    part of a password that contains a /."""
     if text.startswith("["):
         name, _, port = text[1:].partition("]")
         port = port.removeprefix(":")
     else:
         name, _, port = text.partition(":")
     if not name or (port and not (port.isascii() and port.isdigit() and 0 < int(port) < 65536)):
-        raise ValueError("a host or its port cannot be")
+        raise ValueError("a host or its port is invalid")
     return name, int(port) if port else default_port
 
 

@@ -1,6 +1,6 @@
 """The picture of the mesh as bytes, for a sidecar's disk: with it the sidecar can start while the registry is away.
 
-    meshq-picture 1\n   the format's own version; another one is not read
+    meshq-picture 1\n   the version of the format; other versions are refused
     32 bytes            SHA-256 of the rest
     msgpack             {"saved", "revision", "epoch", "services": [[name, [[major, version]...], [instance...]]...],
                         "policies": {service: a route policy, as JSON}, "policyMs": {service: when it was put},

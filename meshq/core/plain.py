@@ -1,5 +1,5 @@
 """Plain AMQP messages, which clients without meshq send: their properties and headers as fields of a request, and
-templates that such a message fills. docs/from-rabbitmq.md describes both."""
+templates that are filled from such a message. docs/from-rabbitmq.md describes both."""
 
 import json
 import re
@@ -15,24 +15,24 @@ from meshq.core.http import Headers, HttpResponse, are_names, carry_response, he
 MAX_HEADERS = 100
 LONGEST_NAME = 100
 LONGEST_VALUE = 8000
-"""Bytes of a field's value. Many servers accept no longer line."""
+"""Bytes of a field's value. Many servers refuse a longer line."""
 MOST_BYTES = 64 * 1024
-"""Of all fields. With more of them the message could not be tried again."""
+"""Bytes of all fields together. A message with more could not be retried."""
 LONGEST_EXPIRATION = 2**32 - 1
 """Milliseconds. For a longer one RabbitMQ closes the channel (rabbitmq.com/docs/ttl)."""
 
 _CONTROL = re.compile(rb"[\0-\x1f\x7f]")
 _TAKEN = re.compile(rb"amqp[-_.]|host\Z", re.IGNORECASE)
-"""Names that no header may have: those of properties, some of which the broker vouches for, and that of the Host, which
-many servers accept only once."""
+"""Reserved names: those of properties, some of which the broker vouches for, and Host, which many servers accept only
+once."""
 CORRELATION = b"amqp-correlation-id"
-"""Of a property that comes back to its client, byte for byte."""
+"""The field for the correlation id, which must return to its client byte for byte."""
 _ESCAPED = re.compile(rb"[\0-\x1f\x7f%]")
 
 
 def fields(properties: Mapping[str, Any]) -> Headers:
     """`Content-Type`, `Content-Encoding`, `Amqp-<Property>` for the other properties, and the entries of the header
-    table whose names are valid names of a field."""
+    table whose names are valid field names."""
     named = [
         (_field_of(name, value), _exact(value) if name == "correlation_id" else value)
         for name, value in properties.items()
@@ -53,8 +53,8 @@ def fields(properties: Mapping[str, Any]) -> Headers:
 
 
 _CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
-"""What HTTP allows in `Content-Encoding`. Many AMQP clients put the charset into `content_encoding`, and web frameworks refuse
-a request with a coding that they do not know."""
+"""The codings that HTTP allows in `Content-Encoding`. Many AMQP clients put the charset into `content_encoding`, and
+web frameworks refuse a request with a coding that they do not know."""
 
 
 def _field_of(name: str, value: object) -> bytes:
@@ -85,7 +85,8 @@ def _text(value: object) -> bytes:
 
 
 def _exact(value: object) -> bytes:
-    """Every byte, with those percent-encoded that no field can have: a client knows its answer by them."""
+    """A lossless encoding, because a client matches its answer by these bytes. Control bytes and % are
+    percent-encoded."""
     data = value if isinstance(value, bytes) else _plain(value).encode("utf-8", "replace")
     return _ESCAPED.sub(lambda found: b"%%%02X" % ord(found[0]), data)
 
@@ -98,19 +99,19 @@ def _plain(value: object) -> str:
 
 _TEXTS = frozenset(("content_type", "content_encoding", "correlation_id", "message_id", "type", "app_id"))
 _NUMBERS = {"delivery_mode": range(1, 3), "priority": range(256), "timestamp": range(2**63)}
-"""Property -> its values."""
+"""Property -> its valid range."""
 _PROPERTIES = {_field_of(name, "").lower(): name for name in (*_TEXTS, *_NUMBERS)}
 _PROPERTIES[b"content-encoding"] = "content_encoding"
 _LEFT_OUT = frozenset(
     b"date server host cc bcc amqp-exchange amqp-routing-key amqp-user-id amqp-expiration amqp-reply-to".split()
 )
-"""Fields that say nothing to clients without HTTP, that the broker itself fills in, or that it checks: for a wrong one it
-closes the channel, with all messages that are on their way there."""
+"""Fields that mean nothing outside HTTP, or that the broker fills in or checks. After a wrong value the broker closes
+the channel, with all messages in flight on it."""
 
 
 def as_text(value: bytes) -> str:
-    """Never longer than `value`, also if that is not UTF-8. The properties of a message are one frame, and RabbitMQ closes the
-    connection over a larger one than it takes."""
+    """Decode `value`; the text never grows, even from invalid UTF-8. The properties of a message are one frame, and
+    RabbitMQ closes the connection if a frame is too large."""
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -123,7 +124,8 @@ def fit(headers: Headers) -> bool:
 
 
 def properties(headers: Headers) -> dict[str, Any]:
-    """The reverse of `fields`, for a message to a client without meshq. Values that AMQP does not allow are left out."""
+    """The reverse of `fields`, for a message to a client without meshq. Values that AMQP does not allow are left
+    out."""
     found: dict[str, Any] = {"headers": {}}
     table = found["headers"]
     for name, value in headers:
@@ -145,7 +147,7 @@ def properties(headers: Headers) -> dict[str, Any]:
 
 
 STATUS = "http-status"
-"""The header of an answer that has its status."""
+"""The header that carries the status of an answer."""
 _OF_THE_WAY = frozenset(("exchange", "routing_key", "correlation_id"))
 
 
@@ -170,8 +172,8 @@ _EXAMPLES = "{key} (the routing key), {key:2} (its second word), {type}, {id} or
 
 @dataclass(frozen=True, slots=True)
 class PathTemplate:
-    """`/orders/{key:2}`. The places are filled from the fields of a request that was a plain message. Raises
-    ValueError for an unknown place."""
+    """`/orders/{key:2}`. The placeholders are filled from the fields of a request that was a plain message. Raises
+    ValueError for an unknown placeholder."""
 
     text: str
 
@@ -198,7 +200,7 @@ def _checked(path: str, template: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class KeyTemplate:
-    """`order.{type}`: the routing key for a plain message. Raises ValueError for an unknown place."""
+    """`order.{type}`: the routing key for a plain message. Raises ValueError for an unknown placeholder."""
 
     text: str
 
@@ -214,13 +216,13 @@ class KeyTemplate:
 
 
 def check_told(text: str) -> str:
-    """Raises ValueError unless every place in the template is for something that the message's publisher says."""
+    """Raises ValueError unless every placeholder in the template names something that the publisher sets."""
     _check(text, _is_told, "{type}, {id} or {header:x-tenant}")
     return text
 
 
 def fill(text: str, headers: Headers, needing: str) -> str:
-    """Fill such a template from the message with these fields. `needing` says what it is for. Raises Lacking."""
+    """Fill a template from the message with these fields. `needing` names the result in errors. Raises Lacking."""
     return _PLACE.sub(lambda place: _part(place[1], headers, needing).decode("utf-8", "replace"), text)
 
 
@@ -237,7 +239,7 @@ def _is_of_path(place: str) -> bool:
 
 
 def _is_told(place: str) -> bool:
-    """Whether its publisher says it, and not where it was published."""
+    """Whether the placeholder names a property or header, not the routing key."""
     return place in (_TYPE, _ID) or (place.startswith(_HEADER) and are_names([place.removeprefix(_HEADER).encode()]))
 
 

@@ -26,7 +26,7 @@ class Mirror(NamedTuple):
 
 
 class Deprecation(NamedTuple):
-    """Every answer of the version tells this to callers (RFC 9745, RFC 8594)."""
+    """Announced to callers in every answer of the version (RFC 9745, RFC 8594)."""
 
     since_ms: int
     """Unix milliseconds."""
@@ -37,7 +37,8 @@ class Deprecation(NamedTuple):
 
 
 class RetryPolicy(NamedTuple):
-    """All attempts, and the delays in seconds before the second, the third and so on. The last delay repeats."""
+    """The total number of attempts, and the delays in seconds before the second, the third and so on. The last delay
+    repeats."""
 
     attempts: int = 5
     delays: tuple[float, ...] = (1.0, 5.0, 30.0, 120.0)
@@ -64,6 +65,6 @@ class Policy:
     allow: frozenset[str] | None = None
     """Services that may call it; None: all."""
     scale: Scaling | None = None
-    """The wanted replicas. None: scaling/values.USUAL."""
+    """The scaling policy. None: the defaults of ScalingPolicy."""
     current: int | None = None
     """The major for calls without a version, if there are no weights. None: core/current.py decides."""

@@ -1,8 +1,7 @@
-"""Bodies and header fields for people, without the credentials in them.
+"""Redacts credentials from bodies and header fields that are shown to people.
 
-A credential is known by the name beside it: `Authorization: …`, `"password": "…"`, `<token>…</token>`, or by its place in a
-URL: `amqp://shop:…@rabbit`. Another one cannot be told from other text.
-"""
+A credential is recognised by the name beside it: `Authorization: …`, `"password": "…"`, `<token>…</token>`, or by its
+place in a URL: `amqp://shop:…@rabbit`. Any other credential looks like ordinary text."""
 
 import json
 import re
@@ -12,7 +11,7 @@ from meshq.core.http import Headers, header
 
 HIDDEN = "[redacted]"
 LARGEST = 16 * 1024
-"""Bytes of a body that is shown."""
+"""The largest body that is shown, in bytes."""
 _NAMES = (
     r"auth(?!ors?\b)|cookie|token|secret|passw|passphrase|pwd|credential|session|api[-_]?key|private[-_]?key|signature"
 )
@@ -25,8 +24,8 @@ _NAMED = re.compile(
     r"""))(?:(?<=")[^"\n]++|(?<=')[^'\n]++|(?<=>)[^<]++|[^\s"'&;,<]++)""",
     re.IGNORECASE,
 )
-"""In other text than JSON: forms, XML, multipart, settings. Each word is looked at once, and nothing is given back (`++`):
-otherwise a body of one long word would hold up the sidecar for minutes."""
+"""Credentials outside JSON: forms, XML, multipart, settings. The pattern scans each word once and never backtracks
+(`++`); otherwise a body of one long word would block the sidecar for minutes."""
 _ELEMENT = re.compile(
     rf"""(<(?=[\w.:-]*?(?:{_NAMES}))[^<>]*+(?<!/)>\s*+)"""
     r"""(?:<!\[CDATA\[[\s\S]*?(?:\]\]>|\Z)|[^<]++)""",
@@ -34,7 +33,7 @@ _ELEMENT = re.compile(
 )
 """The text of an XML element, which may have attributes."""
 _SCHEME = re.compile(r"\b(basic|bearer|digest)\s+[\w.~+/=-]{6,}", re.IGNORECASE)
-"""The value of Authorization, wherever it stands."""
+"""The value of Authorization, wherever it appears."""
 _USER = re.compile(r"""(?<=://)[^\s/?#"'<>]*@""")
 """User and password in a URL. A user alone may be a token."""
 _LABELS = ("name", "key", "type")
@@ -52,7 +51,7 @@ def shown_fields(headers: Headers) -> list[list[str]]:
 
 
 def shown_body(headers: Headers, body: bytes | None) -> str | None:
-    """None: there is no body, or it is none that can be shown: too large, compressed, or no text."""
+    """None if the body is empty, too large, compressed or not text."""
     if not body or len(body) > LARGEST or header(headers, b"content-encoding") is not None:
         return None
     try:
@@ -63,7 +62,7 @@ def shown_body(headers: Headers, body: bytes | None) -> str | None:
         found = json.dumps(_without_secrets(json.loads(text)), ensure_ascii=False)
     except (ValueError, RecursionError):
         return None if "\0" in text else shown_text(text)
-    # An escape may name half of a surrogate pair, which no encoding has.
+    # An escape may name half of a surrogate pair, which cannot be encoded.
     return found.encode(errors="backslashreplace").decode()
 
 

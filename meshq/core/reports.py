@@ -2,13 +2,13 @@
 the topics that this service calls, for retiring versions (ports.Registry.called).
 
     msgpack map
-      w   map   topic of its service -> [busy, busy squares, handled, failed, returned, last failure]
+      w   map   topic of its service -> [busy, busy squares, handled, failed, returned, last failure, errors]
       c   map   topic that its app calls -> [sent, answered, expired, open, oldest open]
       s   map   topic -> messages in its spool
       r   map   topic of its service -> messages that wait in the broker for another attempt
       n   uint  slots
       a   array topics that need a ready instance before this one begins
-      l   map   log that a replay subscription copies -> messages in it when all of them were copied, -1 while some are not
+      l   map   log that a replay subscription copies -> its length when fully copied; -1 while the copy is behind
       e   array queues of clients without meshq from which the app gets messages
       u   array why the app is not ready, and for how many seconds its instance has been in that state
 
@@ -16,8 +16,8 @@ A reader ignores unknown keys and further elements of an array. A missing key me
 with the process."""
 
 import heapq
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from math import isfinite
 from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 MAX_TOPICS = 200
-"""The busiest topics of each map, so that a renewal stays small."""
+"""Each map keeps only this many of the busiest topics, so that a renewal stays small."""
 MAX_TEXT = 200
 """Characters."""
 
@@ -36,20 +36,20 @@ class Work(NamedTuple):
     """The app's work on the messages of one topic, its subscriptions included."""
 
     busy: float = 0.0
-    """Seconds of work on all messages. A counter, like all that follows."""
+    """Seconds of work on all messages. A counter, like the other numbers here."""
     busy_squares: float = 0.0
     """The sum of the squares of the seconds for each message."""
     handled: int = 0
-    """Messages that the app took."""
+    """Messages that the app accepted."""
     failed: int = 0
-    """Messages that failed: they are tried again, dead, or without an answer."""
+    """Failed messages: retried, dead or unanswered."""
     returned: int = 0
     """Waited calls that went back to their queue before the app had them. The broker counts each as one done and one
     new message."""
     last_failure: str = ""
-    """What the last of the `failed` and `errors` got of the app: a status, or why there was no answer (http.Failure)."""
+    """The outcome of the latest of `failed` and `errors`: a status, or why there was no answer (http.Failure)."""
     errors: int = 0
-    """Messages whose sender waited and got a status from 500 on. Nothing is tried again, so they do not hold back scaling."""
+    """Waited calls that got a status of 500 or more. They are not retried, so they do not hold back scaling."""
 
 
 class Calls(NamedTuple):
@@ -75,7 +75,7 @@ class Unready(NamedTuple):
 
     @property
     def line(self) -> str:
-        """`why` in one line: an app may say anything of its health."""
+        """`why` on one line: an app's health message may contain anything."""
         return " ".join(self.why.split())
 
 
@@ -96,41 +96,33 @@ class Report:
     existing: tuple[str, ...] = ()
     """Queues of clients without meshq from which the app gets messages."""
     copied: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Only of a replay subscription: its log -> the length of the log when all was copied; -1 while not all is."""
+    """For a replay subscription: its log -> the log's length when it was fully copied; -1 while the copy is behind."""
     unready: Unready | None = None
-    """None: the app is ready, or there is none."""
+    """None: the app is ready, or there is no app."""
 
 
 class Reported(NamedTuple):
     service: str
     instance: str
-    """Or ":" and the queue of a replay subscription, which is known without an instance too."""
+    """The instance id, or ":" and the queue of a replay subscription, whose report needs no instance."""
     at_ms: int
     """When the report came, Unix milliseconds of the registry's clock."""
     report: Report
 
 
-def bounded(
-    work: Mapping[str, Work],
-    calls: Mapping[str, Calls],
-    spooled: Mapping[str, int],
-    slots: int,
-    retrying: Mapping[str, int],
-    awaits: Sequence[str] = (),
-    existing: Sequence[str] = (),
-    unready: Unready | None = None,
-) -> Report:
-    """A report with the MAX_TOPICS busiest topics of each."""
-    if unready is not None:  # an app may say of its health what UTF-8 cannot write, and no renewal may fail for that
+def bounded(report: Report) -> Report:
+    """The report with the MAX_TOPICS busiest topics of each kind."""
+    unready = report.unready
+    if unready is not None:  # a health message that UTF-8 cannot encode must not fail the renewal
         unready = unready._replace(why=unready.why[:MAX_TEXT].encode(errors="replace").decode())
-    return Report(
-        _busiest(work, lambda of: of.handled),
-        _busiest(calls, lambda of: of.sent),
-        _busiest(spooled, lambda of: of),
-        slots,
-        _busiest(retrying, lambda of: of),
-        tuple(awaits[:MAX_TOPICS]),
-        tuple(existing[:MAX_TOPICS]),
+    return replace(
+        report,
+        work=_busiest(report.work, lambda of: of.handled),
+        calls=_busiest(report.calls, lambda of: of.sent),
+        spooled=_busiest(report.spooled, lambda of: of),
+        retrying=_busiest(report.retrying, lambda of: of),
+        awaits=report.awaits[:MAX_TOPICS],
+        existing=report.existing[:MAX_TOPICS],
         unready=unready,
     )
 
@@ -163,7 +155,7 @@ def decode_report(packed: bytes) -> Report:
     except (ValueError, msgpack.UnpackException, RecursionError) as error:
         raise ValueError("it is not msgpack") from error
     if not isinstance(content, dict):
-        raise ValueError("it is not a map")  # noqa: TRY004 - what cannot be read is one kind of fault
+        raise ValueError("it is not a map")  # noqa: TRY004 - one error for all unreadable input
     return Report(
         _by_topic(
             content, "w", lambda row: Work(*_row(row, 4, _seconds, _seconds, _count, _count, _count, _text, _count))
@@ -194,7 +186,7 @@ def _names(content: dict[Any, Any], key: str) -> tuple[str, ...]:
 
 
 def _row(row: Any, least: int, *readers: Callable[[Any], Any]) -> Iterator[Any]:
-    """The elements. Earlier versions wrote only the `least`."""
+    """Read the elements of a row. Earlier versions wrote only the first `least`."""
     if not isinstance(row, list) or len(row) < least:
         raise ValueError(f"it is not an array of {least}")
     return (read(value) for read, value in zip(readers, row, strict=False))
@@ -214,5 +206,5 @@ def _seconds(value: Any) -> float:
 
 def _text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{value!r} is no text")  # noqa: TRY004 - what cannot be read is one kind of fault
+        raise ValueError(f"{value!r} is no text")  # noqa: TRY004 - one error for all unreadable input
     return value[:MAX_TEXT]

@@ -1,8 +1,8 @@
 """Results: the outcome of a durable call, as a record for the service that made it and as an answer for its app.
 
 A result may come back days later, to another instance, when stores have forgotten the call. So the id of a durable call
-itself proves that this service made the call: it ends with a code (a MAC) that only the calling service can make, over
-the called service and the path in our app for the result. No other statement about these two is trusted."""
+itself proves that this service made the call: it ends with a MAC over the called service and the callback path, which
+only the calling service can compute. No other source of these two values is trusted."""
 
 from hashlib import blake2b
 from hmac import compare_digest
@@ -11,7 +11,7 @@ from meshq.core import dead
 from meshq.core.call import as_response
 from meshq.core.delivery import Bury
 from meshq.core.errors import TABLE, Code, Problem
-from meshq.core.http import HttpResponse, carry_response, header
+from meshq.core.http import HttpResponse, carry_response, error_code, header
 from meshq.core.message import Fault, Request, Response, encode_fault, encode_response
 
 _CODES = {
@@ -21,20 +21,17 @@ _CODES = {
     dead.TOO_LARGE: Code.TOO_LARGE,
     dead.DENIED: Code.DENIED,
 }
-"""Reason -> the error code if there is no answer of an app. Other reasons are `bad-gateway`."""
-
-
-def done(request: Request, answer: HttpResponse | Problem, served_by: str) -> bytes:
-    return _record(request, answer, served_by, "")
+"""Reason -> the error code if the app gave no answer. Other reasons are `bad-gateway`."""
 
 
 def failed(request: Request, why: Bury, served_by: str) -> bytes:
-    """With the app's last answer, if there was one."""
+    """The result of a failed call, with the app's last answer if there was one."""
     problem = Problem(_CODES.get(why.reason, Code.BAD_GATEWAY), why.detail, retryable=False)
-    return _record(request, why.answer or problem, served_by, why.reason)
+    return done(request, why.answer or problem, served_by, why.reason)
 
 
-def _record(request: Request, answer: HttpResponse | Problem, served_by: str, reason: str) -> bytes:
+def done(request: Request, answer: HttpResponse | Problem, served_by: str, reason: str = "") -> bytes:
+    """The result as a record. `reason`: why the call became a dead letter, if it did."""
     trace = (header(request.headers, b"traceparent") or b"")[:200].decode("latin-1")
     if isinstance(answer, Problem):
         retryable = TABLE[answer.code].retryable if answer.retryable is None else answer.retryable
@@ -54,7 +51,7 @@ _OF_THE_BODY = (b"content-type", b"content-encoding")
 
 
 def as_result(message: Response | Fault, method: str) -> HttpResponse:
-    """The same for a durable call, with its fate."""
+    """The result as an answer for the caller's app, with fields that say whether the call is done or failed."""
     response = as_response(message, method)
     response.headers.append((b"Meshq-Request-Status", b"failed" if message.failed else b"done"))
     if message.failed:
@@ -68,13 +65,13 @@ def as_callback(message: Response | Fault, called: str, accepted_ms: int) -> Req
     headers = [(b"Host", b"localhost")]
     headers += [field for field in answer.headers if field[0].lower() in _OF_THE_BODY]
     headers += [field for field in answer.headers if field[0].lower().startswith(b"meshq-request-")]
-    if (error := header(answer.headers, b"meshq-error")) is not None:
-        headers.append((b"Meshq-Request-Error", error))
+    if error := error_code(answer):
+        headers.append((b"Meshq-Request-Error", error.encode()))
     headers += [(b"Meshq-Request-Id", message.id.encode()), (b"Meshq-Request-Code", b"%d" % answer.status)]
     if message.trace:
         headers.append((b"traceparent", message.trace.encode()))
-    # Every delivery has the same id, so that the app notices a second one. A failure has another id, because a replay
-    # may mend it.
+    # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a replay
+    # may still succeed.
     ident = f"{message.id[:55]}-{'failed' if message.failed else 'callback'}"
     return Request(ident, "POST", message.callback, headers, answer.body, called, accepted_ms=accepted_ms)
 

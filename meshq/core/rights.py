@@ -1,6 +1,6 @@
-"""The rights of one service's broker user, as RabbitMQ's permissions (docs/architecture.md, "The broker"); and of users
-of Redis's ACL. Each service has a user of its own name in the mesh's virtual host. tests/contract/test_broker_rights.py
-checks every expression against real brokers.
+"""RabbitMQ permissions (docs/architecture.md, "The broker") and Redis ACL rules for services. Each service has a user
+with its name in the mesh's virtual host. tests/contract/test_broker_rights.py checks every expression against real
+brokers.
 
 RabbitMQ checks twice (rabbitmq.com/docs/access-control, "How Permissions Work" and "Topic Authorisation"):
 
@@ -10,12 +10,12 @@ RabbitMQ checks twice (rabbitmq.com/docs/access-control, "How Permissions Work" 
 - **topic permissions**: two expressions over routing keys for each topic exchange, *write* for publishing and *read*
   for binding. An exchange without any is open, so every exchange that a service may use has them here.
 
-An expression matches anywhere in a name unless it is anchored, so each begins with ^ and ends with $ or with a dot that
-only one service has.
+An expression matches anywhere in a name unless it is anchored, so each begins with ^ and ends with $ or with the dot
+after a prefix that only one service has.
 
 In Redis there is one user for each service, and one for programs that look after the whole mesh (`meshq control`,
 `meshq signals`, the command line). tests/contract/test_redis_rights.py checks them against real servers. A service
-writes its own records and reads those of all. It cannot be kept from the shared records of the mesh, because every
+writes its own records and reads those of all. The shared records of the mesh cannot be protected from it, because every
 service writes them."""
 
 import re
@@ -71,16 +71,17 @@ def rights(
     sends: Sequence[Existing] = (),
     answers: bool = False,
 ) -> Rights:
-    """What `service` needs and no more. None means all.
+    """The least rights that `service` needs. None means all.
 
-    may_call: services that it may call, waiting or durably; itself always. called_by: services that may call it, so
-    that it may answer them; itself always. may_publish, may_subscribe: events, or patterns of them as subscriptions
-    have them (`payments.*`, `payments.#`). A subscription may be as wide as its pattern here and no wider. logs: events
-    of which it keeps the log (MESHQ_LOG_EVENTS). Logs of what it may subscribe to it may read.
+    may_call: the services that it may call, waited or durably. called_by: the services that may call it, and that it
+    may therefore answer. Both always include the service itself. may_publish, may_subscribe: events, or patterns as in
+    subscriptions (`payments.*`, `payments.#`); no subscription may be wider than its pattern here. logs: the events
+    whose log it keeps (MESHQ_LOG_EVENTS). It may read the log of any event that it may subscribe to.
 
-    For clients without meshq: takes: their queues, exchanges and streams that it may subscribe to. sends: their exchanges
-    to which it may publish, each with a pattern of routing keys, and their queues. answers: whether it may answer such
-    clients. RabbitMQ cannot limit this or `sends` to some queues: the service may then publish to every queue by its name.
+    For clients without meshq: takes: their queues, exchanges and streams that it may subscribe to. sends: their
+    exchanges to which it may publish, each with a pattern of routing keys, and their queues. answers: whether it may
+    answer such clients. RabbitMQ cannot limit this or `sends` to some queues: the service may then publish to every
+    queue by its name.
 
     Raises meshq.core.names.BadName."""
     own = check_service(service)
@@ -121,8 +122,8 @@ def rights(
 
 
 def _topics_of_others(takes: Sequence[Existing], sends: Sequence[Existing]) -> Iterator[TopicRights]:
-    """RabbitMQ asks for them only where the exchange is a topic exchange. A right to read a queue is also one to bind the
-    exchange of the same name, so each queue has an entry here, which binds nothing."""
+    """Topic permissions for the exchanges of others; RabbitMQ checks them only on topic exchanges. The right to read a
+    queue also allows binding to an exchange of the same name, so each queue gets an entry that allows no binding."""
     names = [each.queue or each.exchange or each.stream for each in takes]
     names += [each.exchange for each in sends if each.exchange]
     for name in dict.fromkeys(names):
@@ -181,9 +182,9 @@ def _words(labels: Sequence[str], one: str, more: str) -> str:
 
 
 COMMANDS = (
-    # asked by the adapters
+    # sent by the adapters
     *("fcall", "fcall_ro", "xread", "xrevrange", "srandmember", "hmget", "ping", "role", "select"),
-    # by their functions, which may do no more than their user
+    # used by their Redis functions, which run with the caller's rights
     *("time", "info", "exists", "del", "pexpire"),
     *("get", "set"),
     *("hget", "hgetall", "hkeys", "hlen", "hexists", "hset", "hsetnx", "hdel", "hincrby"),
@@ -191,13 +192,13 @@ COMMANDS = (
     *("zadd", "zrem", "zscore", "zcard", "zrange", "zrangebyscore", "zrangebylex"),
     *("xadd", "xrange"),
 )
-"""Without `info` nobody notices a restart of Redis, so instances may be given up before they could renew. Without
-`role` nobody checks whether the master that Sentinels name is one."""
+"""Without `info` a restart of Redis goes unnoticed, so instances may be given up before they can renew. Without `role`
+the master that Sentinels name cannot be verified."""
 COMMON = (
     *("fcall", "xread", "xrevrange", "xadd", "xrange", "srandmember", "sismember", "sadd", "exists"),
     *("hmget", "hget", "hexists", "hset", "hsetnx", "hdel"),
 )
-"""A service's rights on the shared keys: it cannot remove others from the list of services."""
+"""A service's rights on the shared keys: it cannot remove other services from the list of services."""
 LOADING = "function|load"
 """This right allows any code in Redis."""
 CLUSTER_COMMANDS = ("cluster|slots", "asking")
@@ -210,19 +211,19 @@ def service_rules(mesh: str, service: str, *, cluster: bool = False) -> tuple[st
     return _rules(
         cluster,
         f"~mq:{{{mesh}:{own}}}:*",
-        f"%R~mq:{{{mesh}:*",  # whoever is there, and the policies
-        f"~mq:{{{mesh}:*}}:callers",  # whom it calls
+        f"%R~mq:{{{mesh}:*",  # the instances and policies of all services
+        f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
         f"({' '.join(f'+{command}' for command in COMMON)} ~mq:{{{mesh}}}:*)",
         *(f"{store}:{kind}:{{{own}}}:*" for kind in ("once", "req", "result", "spent")),
-        f"{store}:claim:*",  # also of those whom it calls, to cancel: who does not know the call's id finds none
-        f"{store}:{{room}}:*",  # how much is kept
+        f"{store}:claim:*",  # other services' too, to cancel calls; finding a claim takes the call's id
+        f"{store}:{{room}}:*",  # the bytes stored
         *(f"{store}:{kind}:meshq.{own}.*" for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay")),
         f"{store}:offset:{{attempts:meshq.{own}.*",
     )
 
 
 def mesh_rules(mesh: str, *, cluster: bool = False) -> tuple[str, ...]:
-    """As `service_rules`, for programs that look after the whole mesh and load the functions of all."""
+    """Like `service_rules`, for programs that manage the whole mesh and load the Redis functions."""
     return _rules(cluster, f"+{LOADING}", f"~mq:{{{mesh}}}:*", f"~mq:{{{mesh}:*", f"~meshq:{mesh}:*")
 
 

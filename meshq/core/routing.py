@@ -39,7 +39,7 @@ Fields = tuple[tuple[bytes, bytes], ...]
 
 def deprecation_fields(told: Deprecation) -> Fields:
     """`Deprecation: @1688169599`, `Sunset: Sun, 31 Jan 2027 00:00:00 GMT`, `Link: <...>; rel="deprecation"`."""
-    from email.utils import format_datetime  # only those who deprecate something pay for it
+    from email.utils import format_datetime  # imported only if a version is deprecated
 
     fields = [(b"Deprecation", b"@%d" % (told.since_ms // 1000))]
     if told.sunset_ms is not None:
@@ -51,8 +51,10 @@ def deprecation_fields(told: Deprecation) -> Fields:
 
 
 def tell(headers: Headers, fields: Fields) -> None:
-    """Add `fields` to an answer. The app's own Deprecation and Sunset stay, because it knows the resource and the
-    policy only the version. There may be many links."""
+    """Add `fields` to an answer. The app's own Deprecation and Sunset stay, because the app knows the resource, while
+    the policy knows only the version. There may be many links."""
+    if not fields:
+        return
     said = {name.lower() for name, _ in headers}
     headers += [field for field in fields if field[0] == b"Link" or field[0].lower() not in said]
 
@@ -73,7 +75,7 @@ class Copies(NamedTuple):
     below: int
 
     def take(self, random: bytes) -> bool:
-        """Whether to copy the call with these 16 random bytes. The bytes for the choice of a version are others."""
+        """Whether to copy the call with these 16 random bytes. The choice of a version uses other bytes."""
         return int.from_bytes(random[8:12], "big") < self.below
 
 
@@ -84,13 +86,13 @@ class Route(NamedTuple):
     event: str = ""
     """A metric that counts these calls: `fallback`, `panic`."""
     told: Fields = ()
-    """Fields that tell callers of a deprecated version."""
+    """Fields that tell callers that the version is deprecated."""
     timeout_ms: int | None = None
     copies: Copies | None = None
     wakes: str = ""
-    """The wanted topic, if no instance is there or starting. The scaling signals hear of each such call."""
+    """The wanted topic, if no instance is there or starting. Each such call is reported to `meshq signals`."""
     worker: Worker | None = None
-    """A client without meshq gets these calls. `topic` is the name of the service."""
+    """The client without meshq that gets these calls. `topic` is then the name of the service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +112,13 @@ class WeightedRoutes:
         self._outcomes = outcomes
         self._sticky = sticky.encode()
         self.most = outcomes[max(weights, key=lambda major: (weights[major], major))]
-        """The way of most calls."""
+        """The route with the largest weight."""
 
     def pick(self, call: Call, random: bytes) -> Route | Problem:
         value = header(call.headers, self._sticky) if self._sticky else None
         if not value and call.key:  # messages with one key stay in order, so they stay with one version
             value = call.key.encode()
-        if not value:  # a repeat comes to the version that knows of the first
+        if not value:  # a repeat must reach the version that handled the first request
             value = header(call.headers, b"idempotency-key")
         if value:
             return self._outcomes[self._shares.of(value)]
@@ -124,8 +126,8 @@ class WeightedRoutes:
 
 
 class Routes:
-    """The ways of all calls of one service, computed once for each picture. Calls to a worker's service go to the worker,
-    unless they name a version: no worker has one."""
+    """The routes for all calls of one service, computed once for each picture. Calls to a worker's service go to the
+    worker, unless they name a version: workers have no versions."""
 
     def __init__(self, caller: str, workers: Iterable[Worker] = ()) -> None:
         self._caller = caller
@@ -134,7 +136,7 @@ class Routes:
         self._known: dict[Address, Route | Problem | WeightedRoutes] = {}
 
     def find(self, call: Call, picture: Snapshot, random: bytes) -> Route | Problem:
-        """The way of `call`, or why there is none. `random` has 16 bytes, those of the message id."""
+        """The route of `call`, or why there is none. `random` is the 16 random bytes of the message id."""
         if picture is not self._picture:
             self._picture, self._known = picture, {**self._to_workers}
         found = self._known.get(call.address)
@@ -146,7 +148,7 @@ class Routes:
 
 
 def route(address: Address, snapshot: Snapshot) -> Route | Problem:
-    """The way of an operator's message: to the version with most calls, whoever may call it."""
+    """The route of an operator's message: to the version with the largest weight, ignoring the policy's `allow`."""
     found = _routes(address, snapshot)
     return found.most if isinstance(found, WeightedRoutes) else found
 
@@ -173,7 +175,7 @@ def is_starting(called: str, snapshot: Snapshot) -> bool:
 
 
 def unheard_of(address: Address, snapshot: Snapshot) -> Problem | None:
-    """Why to refuse a message that reaches its queue only later, as far as the registry knows."""
+    """Why to refuse a message that reaches its queue only later, judging by the registry; None: no reason."""
     service = snapshot.services.get(address.service)
     if snapshot is EMPTY or (service is not None and service.majors and _has(service, address.selector)):
         return None
@@ -210,31 +212,30 @@ def _routes(address: Address, snapshot: Snapshot) -> Route | Problem | WeightedR
 
 
 def _shared_out(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
-    """The way of calls without a version. A version that never existed gets none; the others share its weight."""
+    """The route of calls without a version. A version that never existed gets none; the others share its weight."""
     if not policy.weights:
         return _to_current(service, policy)
     weights = {major: weight for major, weight in policy.weights.items() if weight and major in service.majors}
-    outcomes = {major: _to_or_instead(service, policy, major) for major in weights}
     if not weights:
         named = ", ".join(f"v{major}" for major, weight in policy.weights.items() if weight)
         return Problem(
             Code.NO_SUCH_VERSION,
             f"the route policy of {service.name} sends its calls to {named}, which never existed; {_there(service)}",
         )
-    if len(outcomes) == 1:
-        return next(iter(outcomes.values()))
-    return WeightedRoutes(weights, outcomes, policy.sticky)
+    return _by_weight(service, policy, weights)
+
+
+def _by_weight(service: ServiceRecord, policy: Policy, weights: Mapping[int, int]) -> Route | Problem | WeightedRoutes:
+    outcomes = {major: _to_or_instead(service, policy, major) for major in weights}
+    return WeightedRoutes(weights, outcomes, policy.sticky) if len(outcomes) > 1 else next(iter(outcomes.values()))
 
 
 def _to_current(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
     """To the current major, and to others while they replace it or while it takes no calls."""
     current = current_major(service, policy.current)
     weights = shares(service, policy.current)
-    outcomes = {major: _to_or_instead(service, policy, major) for major in weights}
-    if len(outcomes) > 1:
-        return WeightedRoutes(weights, outcomes, policy.sticky)
-    ((major, found),) = outcomes.items()
-    if major != current and isinstance(found, Route):
+    found = _by_weight(service, policy, weights)
+    if isinstance(found, Route) and current not in weights:
         return found._replace(wakes=_wakes(service, current))
     return found
 
@@ -286,7 +287,7 @@ def _copies(service: ServiceRecord, policy: Policy, major: int) -> Copies | None
     mirror = policy.mirror
     if mirror is None or mirror.to == major or not mirror.percent:
         return None
-    if not _has_any(service, mirror.to, READY):  # copies would only pile up, and be old news to whoever comes
+    if not _has_any(service, mirror.to, READY):  # copies would pile up, and be stale when an instance starts
         return None
     return Copies(topic(service.name, mirror.to), round(mirror.percent / 100 * DRAWS))
 
@@ -342,7 +343,7 @@ def _states(service: ServiceRecord, major: int) -> str:
 
 
 DRAWS = 2**32
-"""The number of different draws."""
+"""The range of a random draw."""
 
 
 class Shares:
@@ -393,6 +394,6 @@ def _accepts(address: Address, instance: Instance) -> bool:
     selector = address.selector
     if selector is None:
         return True
-    if selector.major is not None:  # by topic, so one that serves an old major too counts
+    if selector.major is not None:  # by topic, so an instance that also serves an older major counts
         return selector.major in instance.majors
     return selector.admits(instance.version)

@@ -148,5 +148,5 @@ def _from(version: Version) -> Bound:
 
 
 def _to(version: Version) -> Bound:
-    """Below `version`, its own pre-releases excluded too: 3.0.0-rc.1 is not compatible with ^2."""
+    """Below `version` and below its pre-releases: 3.0.0-rc.1 is not compatible with ^2."""
     return Bound(version._replace(pre=("0",)), low=False, inclusive=False)  # -0 is the lowest pre-release there is

@@ -26,11 +26,12 @@ class Patch(NamedTuple):
     """The changes. None removes a name."""
     capacity: int | None
     sets_capacity: bool
-    """With this, `capacity` None means the settings' value."""
+    """The patch names `capacity`; None then restores the value from the settings."""
 
 
 def parse_pause(body: bytes | None) -> PauseRequest:
-    """`{"reason": "...", "for": "5m"}`, both optional; a number in `for` is seconds. Raises ValueError with every fault."""
+    """`{"reason": "...", "for": "5m"}`, both optional; a number in `for` is seconds. Raises ValueError with every
+    fault."""
     given = {name: value for name, value in _object(body, {"reason", "for"}).items() if value is not None}
     reason, for_ms, faults = given.get("reason", ""), None, []
     if not isinstance(reason, str) or len(reason) > MAX_REASON or not reason.isprintable():
@@ -49,18 +50,18 @@ def parse_pause(body: bytes | None) -> PauseRequest:
 
 def read_duration_ms(value: Any) -> int:
     """`5m`, or a number of seconds. Raises ValueError."""
-    is_seconds = type(value) in (int, float) and abs(value) < 1e9  # a larger int may have no float
+    is_seconds = type(value) in (int, float) and abs(value) < 1e9  # a larger int may overflow a float
     return parse_duration_ms(f"{value:.3f}s" if is_seconds else str(value))
 
 
 def parse_patch(body: bytes | None) -> Patch:
-    """`{"metadata": {"name": "value"}, "capacity": 8}`, both optional, as a JSON merge patch (RFC 7396): null takes a
-    name out, or the capacity back to the settings'. Raises ValueError with every fault."""
+    """`{"metadata": {"name": "value"}, "capacity": 8}`, both optional, as a JSON merge patch (RFC 7396): null removes a
+    name, or restores the configured capacity. Raises ValueError with every fault."""
     given = _object(body, {"metadata", "capacity"})
     metadata, capacity, faults = given.get("metadata", {}), given.get("capacity"), []
     if not isinstance(metadata, dict):
         faults.append('metadata: give an object such as {"zone": "a"}')
-    elif not all(value is None or _is_text(value) for value in metadata.values()):
+    elif not all(value is None or is_text(value) for value in metadata.values()):
         faults.append("metadata: every value is a text, or null to take it out")
     elif not all(name and name.isprintable() for name in metadata):
         faults.append("metadata: every name is a printable text")
@@ -83,8 +84,8 @@ def patched(metadata: Mapping[str, str], changes: Mapping[str, str | None]) -> d
     return found
 
 
-def _is_text(value: object) -> bool:
-    """JSON allows half of a surrogate pair, which is no text."""
+def is_text(value: object) -> bool:
+    """JSON allows half of a surrogate pair, which is not valid Unicode."""
     return isinstance(value, str) and not any("\ud800" <= character <= "\udfff" for character in value)
 
 

@@ -11,7 +11,7 @@ from meshq.core.cloudevents import EncodedEvent
 from meshq.core.envelopes import Wrap, parse_wrap
 from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import Headers, header
-from meshq.core.maps import BadMap, MapReader, parse_flag
+from meshq.core.maps import MapReader, parse_flag, read_each
 from meshq.core.message import Request
 from meshq.core.names import EventAddress, check_service, parse_event
 from meshq.core.plain import MOST_BYTES, KeyTemplate, Lacking, as_text, fit, properties
@@ -24,28 +24,28 @@ WORKER = "{service: thumbnails, to: {queue: thumbnails}}"
 ORDERING = "meshq-key"
 """The header with the ordering key."""
 NOBODY = f"{PREFIX}nobody"
-"""The `reply_to` of a durable call: no queue has this name. Many workers fail over a message without one."""
+"""The `reply_to` of a durable call: no queue has this name. Many workers fail on a message without a `reply_to`."""
 LONGEST_TYPE = 255
 LONGEST_DETAIL = 1000
 _OF_THE_BROKER = frozenset((b"x-death", b"x-delivery-count", b"x-acquired-count"))
-"""Headers that are text in a request. The broker and its clients expect tables and numbers there."""
+"""Headers that became text in a request, although the broker and its clients expect tables and numbers in them."""
 _LEFT_OUT = frozenset(
     b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key".split()
 )
-"""Fields that were for the sidecar, and credentials: nobody knows who reads an exchange."""
+"""Fields that were for the sidecar, and credentials: anyone may be reading the exchange."""
 
 
 class Sink(NamedTuple):
     event: EventAddress
     exchange: str
-    """"" for a queue, whose name is the key."""
+    """Empty for a queue, whose name is then the key."""
     key: KeyTemplate
     cloudevents: bool = False
-    """Whether the event's attributes go along, as the AMQP binding of CloudEvents 1.0.2 has them (section 3.1.3)."""
+    """Whether the event's attributes are sent too, as in the AMQP binding of CloudEvents 1.0.2 (section 3.1.3)."""
     wrap: Wrap | None = None
     """The envelope that its consumers expect."""
     celery: bool = False
-    """Its consumers are workers of Celery, and the event is a task (core/celery.py)."""
+    """Its consumers are Celery workers, and the event is a task (core/celery.py)."""
 
 
 class Worker(NamedTuple):
@@ -54,18 +54,13 @@ class Worker(NamedTuple):
     service: str
     """The name by which apps call it."""
     exchange: str
-    """As in a Sink."""
+    """Empty for a queue, as in Sink."""
     key: KeyTemplate
     celery: bool = False
-    """A worker of Celery; a call is a task for it."""
-
-
-class BadSink(BadMap):
-    """The faults of one entry."""
+    """A Celery worker, which gets each call as a task."""
 
 
 _Place = TypeVar("_Place", Sink, Worker)
-_T = TypeVar("_T")
 _Where = tuple[str, KeyTemplate]
 """Exchange and routing key."""
 
@@ -76,7 +71,7 @@ def parse_sinks(given: object) -> tuple[Sink, ...]:
 
 
 def parse_workers(given: object) -> tuple[Worker, ...]:
-    """As `parse_sinks`."""
+    """Like `parse_sinks`."""
     return _parse(given, _worker, WORKER)
 
 
@@ -88,58 +83,44 @@ def _parse(given: object, read: Callable[[object], _Place], example: str) -> tup
             raise ValueError(f"it is not JSON: {error}") from error
     if not isinstance(given, list):
         raise ValueError(f"give a list such as [{example}]")  # noqa: TRY004 - as for wrong values
-    found: list[_Place] = []
-    faults: list[str] = []
-    for index, entry in enumerate(given):
-        try:
-            found.append(read(entry))
-        except ValueError as error:
-            faults.append(f"entry {index + 1}: {error}")
+    return read_each(given, read, _twice, lambda number, entry: f"entry {number}: ")
+
+
+def _twice(found: list[_Place]) -> list[str]:
     named = Counter(str(each[0]) for each in found)
-    faults += [f"{name} goes to {count} places: name one" for name, count in named.items() if count > 1]
-    if faults:
-        raise ValueError("; ".join(faults))
-    return tuple(found)
+    return [f"{name} goes to {count} places: name one" for name, count in named.items() if count > 1]
 
 
 def _sink(given: object) -> Sink:
-    reading = MapReader(given, EVENT_KEYS, EVENT, BadSink)
+    reading = MapReader(given, EVENT_KEYS, EVENT)
     cloudevents = reading.take("cloudEvents", parse_flag, False)
     wrap = reading.take("wrap", parse_wrap, None)
     celery = reading.take("celery", parse_flag, False)
     if celery and wrap is not None:
         reading.faults.append(("wrap", "celery says what a message has: leave one of them out"))
-    event, place = _both(reading, "event", _event)
-    return Sink(event, *place, cloudevents, wrap, celery)
+    event = reading.take("event", _event, EventAddress(""))
+    return Sink(event, *_place(reading, "event"), cloudevents, wrap, celery)
 
 
 def _worker(given: object) -> Worker:
-    reading = MapReader(given, WORKER_KEYS, WORKER, BadSink)
+    reading = MapReader(given, WORKER_KEYS, WORKER)
     celery = reading.take("celery", parse_flag, False)
-    service, place = _both(reading, "service", _service)
-    return Worker(service, *place, celery)
+    service = reading.take("service", lambda value: check_service(str(value)), "")
+    return Worker(service, *_place(reading, "service"), celery)
 
 
-def _both(reading: MapReader, key: str, read: Callable[[object], _T]) -> tuple[_T, _Where]:
-    """The values of `key` and of `to`, which are both required."""
-    named, place = reading.take(key, read, None), reading.take("to", _queue_or_exchange, None)
-    for each, value in ((key, named), ("to", place)):
-        if value is None and reading.well(each):
-            reading.faults.append((each, "is required"))
+def _place(reading: MapReader, key: str) -> _Where:
+    """Read `to`, the last key of an entry. Both `to` and `key` are required. Raises BadMap with the entry's faults."""
+    place = reading.take("to", _queue_or_exchange, ("", KeyTemplate("")))
+    reading.require(key, "to")
     reading.end()
-    assert named is not None
-    assert place is not None
-    return named, place
+    return place
 
 
 def _event(value: object) -> EventAddress:
     if not isinstance(value, str):
         raise ValueError("give an event such as orders.placed")  # noqa: TRY004 - as for wrong values
     return parse_event(value)
-
-
-def _service(value: object) -> str:
-    return check_service(str(value))
 
 
 def _queue_or_exchange(value: object) -> _Where:
@@ -211,8 +192,8 @@ def as_plain(event: EncodedEvent, sink: Sink, service: str, now_ms: int) -> Plai
 def as_question(
     headers: Headers, target: bytes, worker: Worker, service: str, now_ms: int
 ) -> tuple[str, dict[str, Any]]:
-    """The routing key and the properties for the call of `service` with these fields; its body goes as it is. Its path
-    says what to do, which is the `type` of a message. Raises Refused."""
+    """The routing key and the properties for a call by `service` with these fields; the body is sent unchanged. The
+    path becomes the message's `type`. Raises Refused."""
     kind = target[1:]
     if len(kind) > LONGEST_TYPE:
         detail = f"{worker.service} gets the path as the type of a message, which has at most {LONGEST_TYPE} bytes"
@@ -234,8 +215,8 @@ def unheard(service: str, exchange: str, key: str) -> Problem:
 def as_dead_letter(
     request: Request, place: Existing, reason: str, detail: str, status: int | None, attempts: int
 ) -> PlainMessage | None:
-    """The plain message that became `request`, for the dead-letter exchange or queue `place`. Its headers say why.
-    `status` is that of the app's last answer. None if no plain message can have its fields: somebody forged it."""
+    """Turn `request` back into a plain message for the dead-letter exchange or queue `place`, with the reason in its
+    headers. `status` is from the app's last answer. None: the fields fit no plain message, so the request is forged."""
     published = [header(request.headers, name) or b"" for name in (b"amqp-exchange", b"amqp-routing-key")]
     if not fit(request.headers) or max(map(len, published)) > 255:
         return None
@@ -260,7 +241,7 @@ def _check_size(headers: Headers) -> None:
 
 
 def _completed(headers: Headers, usual: dict[bytes, bytes], service: str, now_ms: int) -> Headers:
-    """With the properties that the app need not set: `usual` and those of every message."""
+    """Add defaults for properties that the app did not set: `usual`, and those of every message."""
     fields = [field for field in headers if field[0].lower() not in _LEFT_OUT]
     usual |= {
         b"Amqp-App-Id": service.encode(),

@@ -1,8 +1,8 @@
-"""The largest messages, how many records go together into one broker message (a pack, core/message.py), and how many
-bytes of them one process holds.
+"""Size limits: for one message, for the records in one broker message (a pack, core/message.py), and for the bodies
+that one process holds.
 
 The broker's `max_message_size` may be below MESHQ_MAX_BODY. If a request is too large for the broker, it is refused
-before it is sent. Such an answer is replaced by a fault, and of a dead letter only the beginning is kept.
+before it is sent. An answer that is too large is replaced by a fault, and a dead letter is truncated.
 
 A body counts as long as it exists. Every object that holds a body also holds a `Held`, which gives the bytes back when
 the garbage collector takes it."""
@@ -45,7 +45,8 @@ def _less(record: Message, size: int, largest: int) -> Message:
     match record:
         case Response():
             detail = f"the answer ({record.status}) has {size} bytes, and {_limit(largest)}"
-            return Fault(record.id, Code.BAD_GATEWAY, detail, False, record.served_by, record.failed, record.callback)
+            fault = Fault(record.id, Code.BAD_GATEWAY, detail, False, record.served_by)
+            return fault._replace(failed=record.failed, callback=record.callback, trace=record.trace)
         case DeadLetter():
             whole = len(record.body)
             detail = f"{record.detail} (only the beginning of its {whole} bytes is kept: {_limit(largest)})"
@@ -80,9 +81,8 @@ PACK_ANSWERS = 50
 """The most answers, or results, in a pack."""
 MAX_CALLS = 16
 SHARE = 4
-"""A pack of calls goes to one instance, so it takes at most this part (a quarter) of what an instance works on at once:
-calls that arrive in the same moment still spread over instances, and an app that takes few at once gets them one by
-one."""
+"""A pack of calls goes to one instance, so it fills at most 1/SHARE of an instance's capacity. Simultaneous calls then
+still spread over instances, and an app with little capacity gets them one by one."""
 
 
 def groups(items: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
@@ -115,7 +115,7 @@ SMALL = 16 * 1024
 
 
 class Held:
-    """Bytes that count for as long as this exists. `client`: as for `Memory.has_room`."""
+    """Counts bytes against a Memory for as long as this object exists. `client`: as for `Memory.has_room`."""
 
     __slots__ = ("_client", "_memory", "_size")
 
@@ -130,20 +130,20 @@ class Held:
 
 
 class Memory:
-    """`most` is in bytes. A larger body fits alone.
+    """A budget of `most` bytes. A larger body fits if nothing else is held.
 
-    Clients that have names here cannot fill it together with a few others: each may hold as much as it leaves free. One client
-    can hold a half, a second one then a quarter. When they have held it for a while, both have a third."""
+    A few named clients cannot use up the budget: each may hold only as much as it leaves free. One client can hold a
+    half, a second one then a quarter. Over time both settle at a third."""
 
     def __init__(self, most: int) -> None:
         self.most = most
         self.held = 0
         self._of: dict[str, int] = {}
-        """Client -> what it holds."""
+        """Client -> the bytes that it holds."""
         self._waiting: list[tuple[int, str, Callable[[], None]]] = []
 
     def has_room(self, size: int, client: str = "") -> bool:
-        """`client` "": whoever it is may fill it."""
+        """`client` "": a client without a name, which may take all the room."""
         if not self.held:
             return True
         free = self.most - self.held - size
@@ -157,7 +157,7 @@ class Memory:
 
     @property
     def wanted(self) -> bool:
-        """Somebody waits for room."""
+        """Whether a callback is waiting for room."""
         return bool(self._waiting)
 
     def wait(self, size: int, callback: Callable[[], None], client: str = "") -> None:
@@ -189,7 +189,7 @@ class Recipient(Protocol):
     def unread_bytes(self) -> int: ...
 
     def cut_off(self) -> None:
-        """Close its connection. The room of its answers is free when this returns."""
+        """Close the connection. The memory of its answers is free when this returns."""
 
 
 class Unread(Memory):
@@ -197,12 +197,12 @@ class Unread(Memory):
 
     The size of an answer is unknown until it comes, and one slow reader must not hold up others. So without room the
     client with the most unread bytes is cut off, if it has more than twice what is needed. Otherwise the answer is
-    dropped. How long a client has read nothing does not matter: one could always read a little, or come again."""
+    dropped. How long a client has read nothing does not matter: a client could always read a little, or reconnect."""
 
     def __init__(self, most: int) -> None:
         super().__init__(most)
         self.recipients: dict[Recipient, None] = {}
-        """Those that have answers here. Each takes itself out."""
+        """The recipients with unread answers. Each removes itself."""
 
     def take(
         self, request: HttpRequest, response: HttpResponse, recipient: Recipient | None = None
@@ -226,7 +226,7 @@ class Unread(Memory):
 
     def _make_room(self, size: int, client: str) -> bool:
         while self.recipients and not self.has_room(size, client):
-            # If others find room, this client has more than its share, and none of theirs helps it.
+            # If others still find room, this client is over its share, and cutting them off would not help it.
             own = client if self.has_room(size) else ""
             among = [each for each in self.recipients if not own or each.client == own]
             greediest = max(among, key=lambda each: each.unread_bytes, default=None)

@@ -12,7 +12,7 @@ from zlib import crc32
 from meshq.core import names, topology
 from meshq.core.envelopes import Parts, parse_unwrap
 from meshq.core.http import are_names, is_path
-from meshq.core.maps import BadMap, MapReader, parse_flag
+from meshq.core.maps import BadMap, MapReader, parse_flag, read_each
 from meshq.core.names import BadName, parse_event
 from meshq.core.plain import PathTemplate
 from meshq.core.subscriptions import ANY_NUMBER, Existing, Mode, Pattern, Start, Subscription
@@ -24,10 +24,6 @@ MAX_PATH = 2000
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", re.ASCII)
-
-
-class BadSubscription(BadMap):
-    """The faults of a subscription."""
 
 
 KEYS = (
@@ -49,8 +45,8 @@ METHODS = ("POST", "PUT", "PATCH", "DELETE", "GET")
 
 def parse(given: object, name: str | None = None) -> Subscription:
     """Read one subscription from JSON or YAML. `name` is from the address of the request; without it, `given` has a
-    name or the events make one. Raises BadSubscription with every fault."""
-    reading = MapReader(given, KEYS, "{event: payments.settled@1, path: /on/settled}", BadSubscription)
+    name or the events make one. Raises BadMap with every fault."""
+    reading = MapReader(given, KEYS, "{event: payments.settled@1, path: /on/settled}")
     read, well, faults = reading.take, reading.well, reading.faults
     assert isinstance(given, Mapping)
     existing = isinstance(given.get("from"), Mapping)
@@ -82,7 +78,7 @@ def parse(given: object, name: str | None = None) -> Subscription:
     if isinstance(events, Existing):
         faults += _existing_faults(given, events, mode, narrowed)
     if faults or events is None:
-        raise BadSubscription(faults)
+        raise BadMap(faults)
     return Subscription(
         said or name_of(events),
         events,
@@ -123,7 +119,7 @@ def _existing_faults(
 
 
 def _ways_back(existing: Existing) -> list[dict[str, str]]:
-    """Values of deadLetters that surely lead to the subscription itself."""
+    """Values of deadLetters that are certain to lead back to the subscription itself."""
     if existing.exchange:
         return [{"exchange": existing.exchange}, {"exchange": existing.exchange, "key": existing.key}]
     return [{"queue": existing.queue or existing.stream}]
@@ -176,24 +172,17 @@ def parse_list(given: object) -> tuple[Subscription, ...]:
         entries = given
     else:
         raise ValueError("give a list, or text such as settled:payments.settled@1=/on/settled")  # noqa: TRY004 - as for wrong values
-    found: list[Subscription] = []
-    faults: list[str] = []
-    for index, entry in enumerate(entries):
-        try:
-            if isinstance(entry, Subscription):
-                found.append(entry)
-            else:
-                found.append(parse_short(entry) if isinstance(entry, str) else parse(entry))
-        except ValueError as error:
-            faults.append(f"{entry!r}: {error}" if isinstance(entry, str) else f"entry {index + 1}: {error}")
-    faults += twice(found)
-    if faults:
-        raise ValueError("; ".join(faults))
-    return tuple(found)
+    return read_each(
+        entries, _entry, twice, lambda number, entry: f"{entry!r}: " if isinstance(entry, str) else f"entry {number}: "
+    )
+
+
+def _entry(entry: object) -> Subscription:
+    return parse_short(entry) if isinstance(entry, str) else parse(entry)
 
 
 def twice(found: Iterable[Subscription]) -> list[str]:
-    """A sentence for each name, and for each queue of others, that occurs twice."""
+    """An error message for each name and each existing queue that occurs twice."""
     every = list(found)
     named = Counter(subscription.name for subscription in every)
     taken = Counter(subscription.existing_queue for subscription in every if subscription.existing_queue)
@@ -212,11 +201,11 @@ def twice(found: Iterable[Subscription]) -> list[str]:
 
 
 def parse_short(text: str) -> Subscription:
-    """`name:event@1=/path[:mode]`. Raises BadSubscription."""
+    """`name:event@1=/path[:mode]`. Raises BadMap."""
     head, equals, rest = text.partition("=")
     name, colon, events = head.partition(":")
     if not colon or not equals:
-        raise BadSubscription([("", "is not of the form name:event@1=/path[:mode]")])
+        raise BadMap([("", "is not of the form name:event@1=/path[:mode]")])
     path, colon, mode = rest.rpartition(":")
     if not colon or "/" in mode:
         path, mode = rest, ""
@@ -230,7 +219,7 @@ def _json_list(text: str) -> list[object]:
         found = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ValueError(f"begins like a JSON list, but is not JSON: {error}") from error
-    assert isinstance(found, list)  # what begins with [ is one
+    assert isinstance(found, list)  # JSON that begins with [ is a list
     return found
 
 
@@ -243,7 +232,7 @@ def check_name(value: object) -> str:
 
 
 def name_of(events: Pattern | Existing, *more: str) -> str:
-    """The name of a subscription without one: always the same for the same events and `more`."""
+    """The default name of a subscription, always the same for the same events and `more`."""
     if isinstance(events, Existing):
         text = events.queue or events.stream or f"{events.exchange}-{events.key}"
         plain = re.sub("[^a-z0-9]+", "-", text.lower()).strip("-") or "from"

@@ -1,8 +1,8 @@
 """Subscriptions: which events an app gets, on which path, and how its instances share them.
 
 A subscription may also take the messages of a queue or an exchange that belongs to others (`Existing`). The sidecar
-changes neither. It has a queue of its own, which is bound to the exchange. For a queue it has one too: messages that
-are tried again wait there, so that other consumers of the queue never see a message that meshq wrote."""
+changes neither. For an exchange it binds a queue of its own. For a queue it keeps retries in a queue of its own, so
+that other consumers never see a message that meshq wrote."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,7 +13,6 @@ from meshq.core import topology
 from meshq.core.cloudevents import percent_encoded
 from meshq.core.envelopes import Parts
 from meshq.core.message import Request
-from meshq.core.names import EventAddress
 from meshq.core.topology import Topology, without
 
 ANY_NUMBER = ("**", "#")
@@ -46,10 +45,6 @@ class Pattern(NamedTuple):
         """The pattern for a topic exchange: `payments.*.v1`."""
         labels = ("#" if label in ANY_NUMBER else label for label in self.text.split("."))
         return f"{'.'.join(labels)}.v{self.major}"
-
-    @property
-    def event(self) -> EventAddress:
-        return EventAddress(self.text, self.major)
 
     def __str__(self) -> str:
         return f"{self.text}@{self.major}"
@@ -88,7 +83,7 @@ class Subscription:
     """Lower-case header names and values. The app gets only events that have them all."""
     start: Start = "first"
     method: str = "POST"
-    """Another one only for `Existing`, as the following."""
+    """Only a subscription to `Existing` may set this and the following fields."""
     unwrap: Parts = ()
     """The parts of a message in an envelope (core/envelopes.py)."""
     answers: bool = True
@@ -96,7 +91,8 @@ class Subscription:
     celery: bool = False
     """The messages are tasks of Celery (core/celery.py)."""
     dead_letters: Existing | None = None
-    """The exchange or queue of others that gets dead messages in place of the mesh. Without a key they keep theirs."""
+    """The exchange or queue of others that gets dead messages in place of the mesh. Without a key, messages keep their
+    routing key."""
 
     @property
     def existing_queue(self) -> str:
@@ -104,7 +100,7 @@ class Subscription:
         return self.events.queue if isinstance(self.events, Existing) else ""
 
     def as_json(self) -> dict[str, Any]:
-        """`parse` reads the same subscription back."""
+        """`subscription_parsing.parse` reads the same subscription back."""
         events = self.events
         if isinstance(events, Existing):
             what: dict[str, Any] = {"from": events.as_json() | ({"offset": self.start} if events.stream else {})}
@@ -131,13 +127,10 @@ class Subscription:
 def queues(subscription: Subscription, topic: str, instance: str) -> list[str]:
     """The mesh's own queues that an instance consumes for this subscription. `topic` is the service's."""
     name = subscription.name
-    if isinstance(subscription.events, Existing):
-        return [topology.subscription_queue(topic, name)]
-    match subscription.mode:
-        case Mode.ORDERED:
-            return [topology.partition_queue(topic, name, p) for p in range(topology.PARTITIONS)]
-        case Mode.BROADCAST:
-            return [topology.broadcast_queue(topic, name, instance)]
+    if subscription.mode is Mode.ORDERED and isinstance(subscription.events, Pattern):
+        return [topology.partition_queue(topic, name, p) for p in range(topology.PARTITIONS)]
+    if subscription.mode is Mode.BROADCAST:
+        return [topology.broadcast_queue(topic, name, instance)]
     return [topology.subscription_queue(topic, name)]
 
 
@@ -148,8 +141,7 @@ def reader(subscription: Subscription, instance: str) -> str:
 
 def declarations(subscription: Subscription, topic: str, instance: str) -> Topology:
     """The subscription's part of the broker, without the dead letter queue, which belongs to the whole service."""
-    whole = _declarations(subscription, topic, instance)
-    return without(whole, topology.dead(topic))
+    return without(_declarations(subscription, topic, instance), topology.dead(topic))
 
 
 def _declarations(subscription: Subscription, topic: str, instance: str) -> Topology:
@@ -159,10 +151,8 @@ def _declarations(subscription: Subscription, topic: str, instance: str) -> Topo
         return topology.existing_subscription(topic, name, events.exchange, events.key, one_by_one=one_by_one)
     pattern = events.binding
     match subscription.mode:
-        case Mode.SHARED:
-            return topology.subscription(topic, name, pattern)
-        case Mode.EXCLUSIVE:
-            return topology.subscription(topic, name, pattern, exclusive=True)
+        case Mode.SHARED | Mode.EXCLUSIVE:
+            return topology.subscription(topic, name, pattern, exclusive=subscription.mode is Mode.EXCLUSIVE)
         case Mode.ORDERED:
             return topology.ordered_subscription(topic, name, pattern)
         case Mode.BROADCAST:
@@ -172,7 +162,7 @@ def _declarations(subscription: Subscription, topic: str, instance: str) -> Topo
 
 
 def admission(subscription: Subscription) -> Callable[[Request], bool] | None:
-    """Tells whether an event passes the filter; None without a filter."""
+    """A function that tells whether an event passes the filter; None without a filter."""
     if not subscription.filter:
         return None
     wanted = {name.encode(): _written(name, value) for name, value in subscription.filter}

@@ -1,19 +1,16 @@
 """Messages as they pass, for `meshq tap`: which of them an operator wants to see, and how each is shown.
 
-A sidecar notes nothing for this until a tap is open, and then at most MOST messages between two questions. A message is
-shown by the instance that handled it. Its sender adds those that the mesh refused or that had no answer in time.
+A sidecar records nothing until a tap is open, and then at most MOST messages between two polls. The instance that
+handled a message reports it. The sender reports messages that the mesh refused or that timed out.
 
-Every pod can reach the port on which sidecars are asked. So a question needs a token for that service, and its proof is
-that the registry has the token's digest in a place where only operators may write: no service needs a right or a
-secret for it.
-"""
+Every pod can reach the admin port, so a poll needs a token (docs/architecture.md, "Watching messages")."""
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from meshq.core.http import Failed, Headers, HttpResponse
-from meshq.core.journal import THEN, Sent, Tried
+from meshq.core.journal import THEN, Sent, Tried, shown_request
 from meshq.core.message import Request
 from meshq.core.names import BadName, Version, check_event, check_service
 from meshq.core.redaction import LARGEST, shown_body, shown_fields, shown_text
@@ -22,14 +19,14 @@ from meshq.core.units import parse_duration_ms
 
 MOST = 50
 SECONDS = 10.0
-"""A tap ends so long after its last question."""
+"""A tap ends this long after its last poll."""
 
 _GOOD = ("no-subscriber",)
-"""Codes that are no failure, besides the statuses below 400."""
+"""Codes that count as success, besides the statuses below 400."""
 
 
 class TapFilter(NamedTuple):
-    """A message has to fulfil each that is given."""
+    """A message must meet every condition that is given."""
 
     name: str = ""
     """A service or an event."""
@@ -37,14 +34,14 @@ class TapFilter(NamedTuple):
     status: str = ""
     """`404`, `5xx`, `timeout`"""
     slow: float = 0.0
-    """Seconds that it took at least."""
+    """The shortest duration, in seconds."""
     failed: bool = False
     payload: bool = False
-    """Also its header fields and body."""
+    """Whether to show header fields and bodies too."""
 
     def admits(self, entry: Sent | Tried, event: str, version: Version | None) -> bool:
-        """`event`: the topic of an event that was handled. `version`: of the instance that handled it; None where the
-        sender tells of it."""
+        """`event` is the topic of a handled event. `version` is the handling instance's; None if the sender reports the
+        message."""
         code = str(entry.code)
         if self.failed and (code < "4" or code in _GOOD):
             return False
@@ -64,7 +61,7 @@ class TapFilter(NamedTuple):
 
 
 def read_wanted(query: Mapping[str, str]) -> TapFilter:
-    """Of the query of a URL. Raises ValueError."""
+    """Read the filter from the query of a URL. Raises ValueError."""
     name, at, selector = query.get("of", "").partition("@")
     if name:
         (check_event if "." in name else check_service)(name)
@@ -92,7 +89,7 @@ class Payload(NamedTuple):
 
     headers: Headers
     body: bytes | None
-    """None: there is none, or it is too large to be shown."""
+    """None: there is no body, or it is too large to show."""
     size: int
 
 
@@ -103,11 +100,11 @@ class Seen(NamedTuple):
     event: str
     query: bytes
     parts: tuple[Payload, ...]
-    """Empty where nobody asked for payloads."""
+    """Empty unless the filter asks for payloads."""
 
 
 class Tap:
-    """Of one instance. `version` is that of its service."""
+    """One open tap at one instance. `version` is the version of that instance."""
 
     def __init__(self, wanted: TapFilter, version: Version, now: float) -> None:
         self.wanted = wanted
@@ -117,9 +114,9 @@ class Tap:
         self._left_out = 0
 
     def see(self, entry: Sent | Tried, request: Request | None, outcome: HttpResponse | Failed | None) -> None:
-        """`request` None: its sender tells of it."""
+        """`request` is None if the sender reports the message."""
         if request is None and str(entry.code).isdigit():
-            return  # the instance that answered tells of it
+            return  # the instance that answered reports it
         if entry.code is None and isinstance(entry, Tried) and THEN[entry.then] in ("again", "put-back"):
             return  # another instance handles it
         event, version = ("", None) if request is None else (request.event, self._version)
@@ -133,25 +130,21 @@ class Tap:
     def _noted(self, entry: Sent | Tried, request: Request | None, outcome: HttpResponse | Failed | None) -> Seen:
         if request is None:
             assert isinstance(entry, Sent)
-            what = _line(entry.method, entry.path)
-            return Seen(entry, what, "", "" if what else entry.topic, b"", ())
+            asked = shown_request(entry.method, entry.path)
+            return Seen(entry, asked, "", "" if asked else entry.topic, b"", ())
         parts: tuple[Payload, ...] = ()
         if self.wanted.payload:
             parts = (_part(request.headers, request.body),)
             if isinstance(outcome, HttpResponse):
                 parts += (_part(outcome.headers, outcome.body),)
         caller, query = request.proved_caller or request.caller, request.target.partition(b"?")[2]
-        return Seen(entry, _line(request.method, request.target), caller, request.event, query, parts)
+        return Seen(entry, shown_request(request.method, request.target), caller, request.event, query, parts)
 
     def take(self, now: float) -> tuple[list[Seen], int]:
-        """What was seen since the last question, and how many more messages there were."""
+        """The messages since the last poll, and the number of those left out."""
         seen, self._seen, left_out, self._left_out = self._seen, [], self._left_out, 0
         self.asked_at = now
         return seen, left_out
-
-
-def _line(method: str, target: bytes) -> str:
-    return f"{method} {target.partition(b'?')[0].decode('latin-1')}".strip()
 
 
 def _part(headers: Headers, body: bytes | None) -> Payload:
@@ -160,7 +153,7 @@ def _part(headers: Headers, body: bytes | None) -> Payload:
 
 
 def shown(seen: Seen, when: Callable[[float], int]) -> dict[str, Any]:
-    """As JSON. `when`: mesh time by that of the monotonic clock."""
+    """The message as JSON. `when` converts monotonic time to mesh time."""
     entry, at = seen.entry, when(seen.entry.at)
     found: dict[str, Any] = {
         "id": entry.id,
@@ -195,7 +188,7 @@ def _shown_part(part: Payload) -> dict[str, Any]:
 
 
 def permit(service: str, token: str, until_ms: int) -> str:
-    """What operators write, so that sidecars of `service` accept `token` until then."""
+    """The permit that makes sidecars of `service` accept `token` until `until_ms`."""
     return f"{service}:{until_ms}:{_digest(token)}"
 
 

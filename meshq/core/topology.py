@@ -34,7 +34,7 @@ MAX_DELAY_SECONDS = 2**DELAY_LEVELS - 1
 DELAY_QUEUES = tuple(f"{DELAY}.{level}" for level in range(DELAY_LEVELS))
 
 PARTITIONS = 8
-"""Queues for messages with ordering keys. Keys of one partition share a consumer, so at most so many instances work
+"""Queues for messages with ordering keys. Keys of one partition share a consumer, so at most this many instances work
 at once."""
 
 BACKSTOP_DELIVERIES = 50
@@ -111,7 +111,7 @@ def reply_key(service: str, instance: str, epoch: str) -> str:
 
 
 def answer_queue(reply_to: str) -> str:
-    """The queue behind this `reply_key`, for clients that know no exchange for replies."""
+    """The queue behind this `reply_key`, for clients that reply through the default exchange."""
     return reply_queue(*reply_to.split("."))
 
 
@@ -173,8 +173,8 @@ def partition_of(key: str) -> int:
 
 
 def delay_key(seconds: int, destination: str) -> str:
-    """The routing key on the delay exchange that leads to `destination`, a queue name or `event.<event key>`, after `seconds`.
-    Raises ValueError beyond MAX_DELAY_SECONDS."""
+    """The routing key on the delay exchange that leads to `destination`, a queue name or `event.<event key>`, after
+    `seconds`. Raises ValueError beyond MAX_DELAY_SECONDS."""
     if not 0 <= seconds <= MAX_DELAY_SECONDS:
         raise ValueError(f"a delay of {seconds} s is not between 0 and {MAX_DELAY_SECONDS} s")
     return f"{'.'.join(f'{seconds:0{DELAY_LEVELS}b}')}.{destination}"
@@ -212,7 +212,7 @@ def base() -> Topology:
 
 
 def shared() -> Topology:
-    """The parts of the whole mesh: broker-config/definitions.json."""
+    """The parts that the whole mesh shares: broker-config/definitions.json."""
     exchanges = [ExchangeSpec(name) for name in (CALLS, EVENTS, REPLIES, DEAD, DELAY)]
     exchanges += [ExchangeSpec(_delay_exchange(i), internal=True) for i in range(DELAY_LEVELS - 2, -1, -1)]
     exchanges.append(ExchangeSpec(RETURN, internal=True, arguments=(("alternate-exchange", LOST),)))
@@ -257,7 +257,7 @@ def service(topic: str, ordered: bool = False) -> Topology:
     found += _worked(topic, work_queue(topic), [Binding(CALLS, work_queue(topic), work_key(topic))])
     for p in range(PARTITIONS if ordered else 0):
         found += _keyed(key_queue(topic, p), key_key(topic, p))
-    return found + calls(topic)  # last: who sees this queue knows that the others are there
+    return found + calls(topic)  # last, so that the call queue's existence implies the others'
 
 
 def _keyed(name: str, key: str) -> Topology:
@@ -288,13 +288,13 @@ def _worked(topic: str, name: str, bindings: Sequence[Binding], *more: tuple[str
 
 
 def _way_back(queue: str, destination: str) -> Binding:
-    """The way out of the delay levels. Each bit of the key is a word, and the pattern counts them, so that no
+    """The binding out of the delay levels. Each bit of the key is a word, and the pattern counts them, so that no
     destination with a similar end matches."""
     return Binding(RETURN, queue, f"{'*.' * DELAY_LEVELS}{destination}")
 
 
 def subscription(topic: str, name: str, pattern: str, *, exclusive: bool = False) -> Topology:
-    """The queue of a `shared` or `exclusive` subscription. `topic` is the subscribing service's. `pattern` is of
+    """The queue of a `shared` or `exclusive` subscription. `topic` is the subscribing service's. `pattern` matches
     event topics: `payments.settled.v1`, `payments.*.v1`, `payments.#.v1`."""
     queue = subscription_queue(topic, name)
     more = (ONE_AT_A_TIME,) if exclusive else ()
@@ -310,8 +310,8 @@ def ordered_subscription(topic: str, name: str, pattern: str) -> Topology:
 
 
 def broadcast_subscription(topic: str, name: str, pattern: str, instance: str) -> Topology:
-    """The queue ends with its connection. Retries come back to it; those under way at its end go to LOST. DROPS, so
-    that a slow instance does not hold up the others."""
+    """The queue ends with its connection. Retries come back to it; those still delayed when it ends go to LOST. DROPS,
+    so that a slow instance does not hold up the others."""
     queue = Queue(broadcast_queue(topic, name, instance), (DROPS,), durable=False, exclusive=True)
     bindings = [*_event_bindings(queue.name, pattern, "*"), _way_back(queue.name, queue.name)]
     return Topology(queues=(queue,), bindings=tuple(bindings)) + dead(topic)
@@ -446,7 +446,7 @@ def read_name(queue: str) -> QueueName | None:
 
 
 def _of_topic(topic: str, kind: str) -> QueueName | None:
-    """None for a topic that cannot be: a service may declare `meshq.<service>.<anything>`."""
+    """None for an invalid topic: a service may declare `meshq.<service>.<anything>`."""
     try:
         parse_topic(topic)
     except BadName:
@@ -462,7 +462,7 @@ def results_service(queue: str) -> str | None:
     return queue.removeprefix(PREFIX).removesuffix(".results")
 
 
-@lru_cache(maxsize=1024)  # the same callers ask again and again
+@lru_cache(maxsize=1024)  # the same few callers recur
 def answered_service(key: str) -> str:
     """The service that gets replies with this routing key: `orders.results`, `orders.<instance>.<epoch>`; "" for an
     invalid key."""

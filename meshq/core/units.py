@@ -16,12 +16,8 @@ def parse_duration_ms(text: str) -> int:
     match = _DURATION.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:40]!r} is not a duration such as 250ms, 2s, 1m or 1h")
-    whole, fraction, unit = match.groups()
-    milliseconds = (
-        int(whole) * _UNIT_MS[unit] + (int(fraction) * _UNIT_MS[unit]) // 10 ** len(fraction or "")
-        if fraction
-        else int(whole) * _UNIT_MS[unit]
-    )
+    whole, fraction, unit = match.groups("")
+    milliseconds: int = int(whole + fraction) * _UNIT_MS[unit] // 10 ** len(fraction)
     if milliseconds > 366 * _UNIT_MS["d"]:
         raise ValueError(f"{text[:40]!r} is longer than a year")
     return milliseconds
@@ -73,5 +69,5 @@ def counted(number: int | None, what: str) -> str:
 
 
 def rounded(value: float | None, digits: int = 3) -> float | None:
-    """For JSON, which has no infinity. None also for that."""
+    """Round for JSON, which has no infinity: a value that is not finite becomes None."""
     return None if value is None or not math.isfinite(value) else round(value, digits)

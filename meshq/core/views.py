@@ -8,7 +8,7 @@ from math import inf
 from typing import Any
 
 from meshq.core.current import current_major
-from meshq.core.errors import Code, refuse
+from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import HttpResponse, as_json
 from meshq.core.instances import Instance, Pause, ServiceRecord, Snapshot, State, panics
 from meshq.core.names import Version, topic
@@ -17,16 +17,16 @@ from meshq.core.reports import Reported
 from meshq.core.units import parse_duration_ms
 
 LONGEST_WAIT = 600.0
-"""Seconds that a request may wait for a change, the same as Consul's."""
+"""Seconds that a request may wait for a change, as in Consul."""
 
 LAST_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
 UNREADY = frozenset({State.STARTING, State.UNHEALTHY})
-"""States that have a reason, which the sidecar knows."""
+"""States for which the sidecar reports a reason."""
 
 
 def services_answer(snapshot: Snapshot, body: object) -> HttpResponse:
-    """With the revision, for the next question's `?index=`."""
+    """The response, with the revision for the next request's `?index=`."""
     response = body if isinstance(body, HttpResponse) else as_json(body)
     response.headers.append((b"Meshq-Index", b"%d" % snapshot.revision))
     response.headers.append((b"Meshq-Stale", b"true" if snapshot.stale else b"false"))
@@ -34,15 +34,13 @@ def services_answer(snapshot: Snapshot, body: object) -> HttpResponse:
 
 
 def read_wait(query: Mapping[str, str], usual: float) -> tuple[int | None, float]:
-    """`index=7&wait=30s`: the revision that the client knows, None if it does not wait for another one, and the seconds to
-    wait. Raises Refused."""
+    """`index=7&wait=30s`: returns the revision that the client knows (None: it does not wait) and the seconds to wait.
+    Raises Refused."""
     index, wait = query.get("index"), query.get("wait")
     if index not in (None, "-1") and not (index.isascii() and index.isdigit() and len(index) < 19):
         raise refuse(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; give that of Meshq-Index")
-    try:
+    with refusing(Code.BAD_REQUEST, "wait"):
         seconds = usual if wait is None else parse_duration_ms(wait) / 1000
-    except ValueError as error:
-        raise refuse(Code.BAD_REQUEST, f"wait: {error}") from error
     return None if index is None else int(index), min(seconds, LONGEST_WAIT)
 
 
@@ -51,7 +49,7 @@ def services(snapshot: Snapshot) -> list[dict[str, Any]]:
 
 
 def service_alone(snapshot: Snapshot, name: str) -> dict[str, Any]:
-    """With its instances. Raises Refused."""
+    """One service with its instances. Raises Refused."""
     found = snapshot.services.get(name)
     if found is None:
         raise refuse(Code.UNKNOWN_SERVICE, f"{name[:60]!r} was never registered")
@@ -59,7 +57,7 @@ def service_alone(snapshot: Snapshot, name: str) -> dict[str, Any]:
 
 
 def service(found: ServiceRecord, policy: Policy | None) -> dict[str, Any]:
-    """With `current` if there are several majors, and `panic` if all instances are unhealthy."""
+    """Includes `current` if there are several majors, and `panic` if all instances are unhealthy."""
     shown: dict[str, Any] = {"name": found.name, "versions": versions(found)}
     if len(found.majors) > 1:
         shown["current"] = current_major(found, None if policy is None else policy.current)
@@ -111,7 +109,7 @@ def instance(member: Instance) -> dict[str, Any]:
 
 
 def explain(instances: Iterable[dict[str, Any]], reports: Iterable[Reported]) -> None:
-    """Add to the instances that are not ready why, and since when."""
+    """Add a `fault` to each unready instance: why it is not ready, and since when."""
     unready = {(each["service"], each["id"]): each for each in instances if State(each["state"]) in UNREADY}
     for service, ident, at_ms, report in reports:
         found, told = unready.get((service, ident)), report.unready
@@ -132,7 +130,7 @@ def _pause(member: Instance) -> dict[str, Any] | None:
 
 
 def pause(held: Pause) -> dict[str, Any]:
-    """`until` None: until somebody ends the pause."""
+    """`until` None: until resumed."""
     return {"reason": held.reason, "until": timestamp(held.until_ms or 0)}
 
 

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from itertools import groupby
 from pathlib import Path
 
 from meshq.control import USUAL
@@ -31,7 +30,7 @@ def lines(plan: Plan, file: Path, control: str, bold: Callable[[str], str]) -> I
 
 
 def summary(plan: Plan) -> str:
-    apps, most = len({unit.index for unit in plan.units}), len(plan.units)
+    apps, most = len(plan.by_app), len(plan.units)
     least = sum(unit.at_start for unit in plan.units)
     text = "1 app" if apps == 1 else f"{apps} apps"
     if least < most:
@@ -41,8 +40,7 @@ def summary(plan: Plan) -> str:
 
 def table(plan: Plan) -> Iterable[str]:
     rows = [HEADINGS]
-    for _, units in groupby(plan.units, key=lambda unit: unit.index):
-        places = list(units)
+    for places in plan.by_app:
         rows += [_row(unit) for unit in places] if places[0].app.scale is None else [_scaled_row(places)]
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADINGS))]
     for row in rows:
@@ -69,7 +67,7 @@ def _scaled_row(places: Sequence[PlannedReplica]) -> Row:
 
 
 def _intercepted(unit: PlannedReplica) -> str:
-    named = unit.app.intercept if unit.replica == 0 else {}
+    named = unit.shared_ports
     return ", ".join(f"{port} for {address}" for port, address in named.items())
 
 

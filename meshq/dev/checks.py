@@ -11,14 +11,15 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from meshq.dev.meshfile import App, place
+from meshq.core.findings import some
+from meshq.dev.meshfile import place
 from meshq.dev.plan import Plan, PlannedReplica
-from meshq.settings.yaml_file import FileFault
+from meshq.settings import SettingFault
 
 SHELL = "/bin/sh"
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 SHOWN = 6
-"""Ports that one sentence names."""
+"""The most ports that one message lists."""
 
 
 class _Port(NamedTuple):
@@ -38,22 +39,22 @@ def free_port(preferred: int, taken: frozenset[int]) -> int:
             return port
 
 
-def missing(plan: Plan) -> list[FileFault]:
-    apps = {unit.index: unit.app for unit in plan.units}
-    faults: list[FileFault] = []
-    for index, unit in {unit.index: unit for unit in plan.units}.items():
+def missing(plan: Plan) -> list[SettingFault]:
+    faults: list[SettingFault] = []
+    for index, (unit, *_) in enumerate(plan.by_app):
         if not unit.directory.is_dir():
-            faults.append(FileFault(_place(apps, index, "directory"), f"{unit.directory} is not a directory"))
+            faults.append(SettingFault(place(unit.app, index, "directory"), f"{unit.directory} is not a directory"))
         elif (program := first_word(unit.app.command)) and not _findable(program, unit):
             faults.append(
-                FileFault(_place(apps, index, "command"), f"{program!r} was not found: is it installed, and in PATH?")
+                SettingFault(
+                    place(unit.app, index, "command"), f"{program!r} was not found: is it installed, and in PATH?"
+                )
             )
     return faults
 
 
 def taken_ports(units: Iterable[PlannedReplica], control_port: int = 0) -> list[str]:
-    """A sentence for each process that listens on one of these replicas' ports, or on the control API's: which ports,
-    and what to do."""
+    """One message for each process that holds a port of these replicas or of the control API."""
     by_holder: dict[str, list[_Port]] = {}
     for port in _ports(units, control_port):
         if not _can_listen(port.host, port.number):
@@ -62,16 +63,14 @@ def taken_ports(units: Iterable[PlannedReplica], control_port: int = 0) -> list[
 
 
 def _taken(holder: str, ports: list[_Port]) -> str:
-    shown = ", ".join(f"{port.number} ({port.whose})" for port in ports[:SHOWN])
-    more = f" and {len(ports) - SHOWN} more" if len(ports) > SHOWN else ""
-    what = f"port{'s' if len(ports) > 1 else ''} {shown}{more} {'are' if len(ports) > 1 else 'is'} taken"
+    shown = some((f"{port.number} ({port.whose})" for port in ports), SHOWN)
+    what = f"ports {shown} are taken" if len(ports) > 1 else f"port {shown} is taken"
     ways = ", ".join(dict.fromkeys(port.setting for port in ports))
     return f"{what} by {holder or 'another process'}: stop that process, or change {ways}"
 
 
 def command_line(command: str) -> str:
-    """`command` for the shell. A plain command replaces the shell, so that it gets the signals and its exit code is
-    seen."""
+    """Prefixes a plain command with `exec`, so that it receives the signals and its exit code is seen."""
     program = first_word(command)
     plain = program and not re.search(r"[;&|<>()\n`]", command) and command.lstrip().startswith(program)
     return f"exec {command.lstrip()}" if plain and shutil.which(program) else command
@@ -99,10 +98,6 @@ def _findable(program: str, unit: PlannedReplica) -> bool:
         check=False,
     )
     return asked.returncode == 0
-
-
-def _place(apps: dict[int, App], index: int, key: str) -> str:
-    return place(tuple(apps[i] for i in sorted(apps)), index, key)
 
 
 def _ports(units: Iterable[PlannedReplica], control_port: int) -> Iterator[_Port]:
@@ -170,7 +165,7 @@ def _processes() -> Iterator[Path]:
 
 
 def _open_sockets(process: Path) -> set[str]:
-    """Those that this user may see."""
+    """Only the descriptors that this user may read."""
     found = set()
     with suppress(OSError):
         for descriptor in (process / "fd").iterdir():

@@ -1,5 +1,5 @@
-"""Ends the apps if the runner was killed. This process reads its standard input: `+<group>` when a group of processes
-started, `-<group>` when it ended. When the other end closes, this process ends the remaining groups.
+"""Ends the apps if the runner is killed. Reads `+<group>` from standard input when a process group has started and
+`-<group>` when it has ended. At end of input, it ends the remaining groups.
 
 A pipe closes however the runner dies, on every system, and process groups include children that PR_SET_PDEATHSIG
 misses. This file is run by its path, without the package, and uses only the standard library, so that it starts

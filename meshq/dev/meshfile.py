@@ -4,27 +4,25 @@ The text under a field is its description in docs/mesh-yaml.md: `make pages` wri
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, ValidationError
+from pydantic import AfterValidator, BeforeValidator, Field, SkipValidation, ValidationError
 
 from meshq.control import SERVICE as CONTROL_SERVICE
 from meshq.core import names
-from meshq.core.maps import BadPolicy
+from meshq.core.maps import BadMap
 from meshq.core.names import BadName, Version
 from meshq.core.scaling.policy import read_policy
 from meshq.core.scaling.values import ScalingPolicy
 from meshq.core.selectors import Address, parse_address
-from meshq.core.subscription_parsing import KEYS as SUBSCRIPTION_KEYS
-from meshq.core.subscription_parsing import BadSubscription, parse_short, twice
 from meshq.core.subscription_parsing import parse as parse_subscription
+from meshq.core.subscription_parsing import parse_short, twice
 from meshq.core.subscriptions import Subscription
 from meshq.dev.process import Restart
-from meshq.settings import yaml_file
+from meshq.settings import BadSettings, SettingFault, yaml_file
 from meshq.settings.rules import BROKER_SCHEMES, REGISTRY_SCHEMES
-from meshq.settings.yaml_file import BadFile, Document, FileFault, StrictModel, did_you_mean
+from meshq.settings.yaml_file import Document, StrictModel
 
 MAX_REPLICAS = 50
 """For one app."""
@@ -110,12 +108,12 @@ class App(StrictModel):
     command: Annotated[Text, Field(min_length=1)]
     """The command that starts the app, as one types it in a shell."""
     directory: Text = "."
-    """Where the command runs, seen from the folder of the file."""
+    """The command's working directory, relative to the folder of the file."""
     port: Annotated[int, Field(ge=0, le=65535)] | None = None
     """The port on which the app listens. Without it the app gets a free one in `$PORT`, as does each further replica with `scale`.
     0: the app serves nothing and only calls out."""
     replicas: Annotated[int, Field(ge=1, le=MAX_REPLICAS)] = 1
-    """How many of the app run, each with a sidecar of its own. With `scale` it has no effect."""
+    """The number of replicas, each with its own sidecar. Ignored with `scale`."""
     health: Annotated[str, Field(pattern=r"^(/\S*)?$")] = ""
     """The path of the app's health probe. Without it the probe is a TCP connect."""
     intercept: dict[
@@ -130,15 +128,16 @@ class App(StrictModel):
     )
     """Environment variables of the app, besides those that `meshq dev` was started with."""
     restart: Restart = Restart.ON_FAILURE
-    """When a command that ended is started again. Replicas that the scaling signal asked for always are."""
+    """When to restart a command that has ended. Replicas of an app with `scale` are always restarted."""
     scale: ScalingPolicy | None = None
-    """Bounds and wishes for scaling, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
+    """The scaling policy, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
     host_ports: Annotated[Any, BeforeValidator(_not_here)] = None
     dns_capture: Annotated[Any, BeforeValidator(_not_here)] = None
     proxy: bool = False
     """Whether the app gets `HTTP_PROXY`, so that it reaches `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, Field(ge=1, le=65533)] | None = None
-    """The sidecar's port of the first replica; each further replica has one that is 10 higher. Without it the sidecars count from 3600."""
+    """The port of the first replica's sidecar; each further replica adds 10. Without it the sidecars count from 3600.
+    """
 
     @property
     def serves(self) -> bool:
@@ -155,40 +154,25 @@ class App(StrictModel):
         return self.replicas if self.scale is None else self.scale.max
 
 
-class MeshHead(StrictModel):
+class MeshFile(StrictModel):
     mesh: Annotated[Text, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$")] = "default"
     """The name of the mesh."""
     broker: BrokerUrl = "embedded:"
     """`embedded`, with queues in `.meshq/` beside the file, or the URL of a RabbitMQ."""
     registry: RegistryUrl = "embedded:"
     """`embedded`, or the URL of a Redis."""
-    apps: Annotated[list[Any], Field(min_length=1)]  # each is checked by itself, so that one fault hides no other
+    # `parse` validates the apps one by one, so that no fault hides another.
+    apps: Annotated[tuple[SkipValidation[App], ...], Field(min_length=1)]
     """The apps, in the order in which their sidecars get their ports."""
 
-
-@dataclass(frozen=True, slots=True)
-class MeshFile:
-    mesh: str
-    broker: str
-    """A URL, or `embedded:`; so is `registry`."""
-    registry: str
-    apps: tuple[App, ...]
-
     def with_servers(self, broker: str | None, registry: str | None) -> "MeshFile":
-        """Replaces the servers by those of the command line, if given. Raises BadFile."""
-        faults: list[FileFault] = []
-        found: list[str] = []
-        for option, kind, given, own in (
-            ("--broker", BrokerUrl, broker, self.broker),
-            ("--registry", RegistryUrl, registry, self.registry),
-        ):
-            try:
-                found.append(own if given is None else TypeAdapter(kind).validate_python(given))
-            except ValidationError as error:
-                faults.append(FileFault(option, str(error.errors()[0]["msg"]).removeprefix("Value error, ")))
-        if faults:
-            raise BadFile(faults)
-        return replace(self, broker=found[0], registry=found[1])
+        """Overrides the servers with those from the command line, if given. Raises BadSettings."""
+        broker, registry = self.broker if broker is None else broker, self.registry if registry is None else registry
+        try:
+            return MeshFile(mesh=self.mesh, broker=broker, registry=registry, apps=self.apps)
+        except ValidationError as error:
+            said = {f"--{each['loc'][0]}": each["msg"].removeprefix("Value error, ") for each in error.errors()}
+            raise BadSettings([SettingFault(option, message) for option, message in said.items()]) from error
 
 
 def read(path: Path) -> MeshFile:
@@ -196,25 +180,25 @@ def read(path: Path) -> MeshFile:
 
 
 def parse(text: str) -> MeshFile:
-    """Raises BadFile with every fault."""
+    """Raises BadSettings with every fault."""
     document = Document(text, "mesh:, broker: and apps:")
-    faults: list[FileFault] = []
+    faults: list[SettingFault] = []
     try:
-        head = MeshHead.model_validate(document.at())
+        mesh = MeshFile.model_validate(document.at())
     except ValidationError as error:
-        faults = document.faults(error, MeshHead, shapes=SHAPES)
-    apps = list(_apps(document, faults))
+        faults = document.faults(error, MeshFile, shapes=SHAPES)
+    apps = tuple(_apps(document, faults))
     if faults:
-        raise BadFile(sorted(faults, key=lambda fault: fault.line or 0))
-    return MeshFile(head.mesh, head.broker, head.registry, tuple(apps))
+        raise BadSettings(sorted(faults, key=lambda fault: fault.line or 0))
+    return mesh.model_copy(update={"apps": apps})
 
 
-def place(apps: tuple[App, ...], index: int, key: str) -> str:
-    """The place of a fault that is found after parsing."""
-    return f"apps[{index}] ({apps[index].service}).{key}"
+def place(app: App, index: int, key: str) -> str:
+    """The location of a fault found after parsing. `index` is the app's position in the file."""
+    return f"apps[{index}] ({app.service}).{key}"
 
 
-def _apps(document: Document, faults: list[FileFault]) -> Iterator[App]:
+def _apps(document: Document, faults: list[SettingFault]) -> Iterator[App]:
     entries = document.at("apps")
     for index, entry in enumerate(entries if isinstance(entries, list) else ()):
         if not isinstance(entry, dict):
@@ -228,8 +212,8 @@ def _apps(document: Document, faults: list[FileFault]) -> Iterator[App]:
             faults += document.faults(error, App, ("apps", index), SHAPES)
 
 
-def _scale(entry: dict[str, Any], document: Document, app: int, faults: list[FileFault]) -> ScalingPolicy | None:
-    """Read like the scaling policy of a route policy, but for this version alone."""
+def _scale(entry: dict[str, Any], document: Document, app: int, faults: list[SettingFault]) -> ScalingPolicy | None:
+    """Parsed like the `scale` of a route policy, but applies to this version only."""
     if "scale" not in entry:
         return None
     base = ("apps", app, "scale")
@@ -237,7 +221,7 @@ def _scale(entry: dict[str, Any], document: Document, app: int, faults: list[Fil
     policy = ScalingPolicy()
     try:
         policy = read_policy(entry["scale"])
-    except BadPolicy as bad:
+    except BadMap as bad:
         found += bad.faults
     if policy.max > MAX_REPLICAS:
         found.append(("max", f"must be less than or equal to {MAX_REPLICAS}"))
@@ -245,8 +229,8 @@ def _scale(entry: dict[str, Any], document: Document, app: int, faults: list[Fil
     return policy
 
 
-def _subscriptions(listed: Any, document: Document, app: int, faults: list[FileFault]) -> tuple[Subscription, ...]:
-    """Read like the subscriptions of the settings and of the API."""
+def _subscriptions(listed: Any, document: Document, app: int, faults: list[SettingFault]) -> tuple[Subscription, ...]:
+    """Parsed like the subscriptions in the settings and the API."""
     base = ("apps", app, "subscribe")
     if listed is None:
         return ()
@@ -257,9 +241,8 @@ def _subscriptions(listed: Any, document: Document, app: int, faults: list[FileF
     for index, entry in enumerate(listed):
         try:
             found.append(parse_short(entry) if isinstance(entry, str) else parse_subscription(entry))
-        except BadSubscription as bad:
+        except BadMap as bad:
             for key, message in bad.faults:
-                hint = did_you_mean(key, list(SUBSCRIPTION_KEYS)) if message == "no such key" else ""
-                faults.append(document.fault((*base, index, key) if key else (*base, index), message + hint))
+                faults.append(document.fault((*base, index, key) if key else (*base, index), message))
     faults += [document.fault(base, message) for message in twice(found)]
     return tuple(found)

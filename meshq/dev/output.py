@@ -3,23 +3,25 @@
     orders@1    │ a line of the app
     orders@1    ┆ a line of its sidecar, or of the runner about it
 
-A thread writes the lines, so a terminal that does not read stops no calls. Lines that do not fit into the queue are
-left out and counted."""
+A thread writes the lines, so a stalled terminal blocks no calls. Lines that do not fit into the queue are
+dropped and counted."""
 
 import asyncio
 import contextlib
 import contextvars
 import logging
+import os
 import queue
+import sys
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import TextIO
 
 WAITING = 10_000
 """Lines that may wait to be written."""
 TAIL = 12
-"""The last lines of each app that are kept, to be shown if it fails."""
+"""Lines kept per app, to show if it fails."""
 MAX_LINE = 64 * 1024
 """Bytes after which a line is split."""
 FLUSH_SECONDS = 2.0
@@ -29,13 +31,13 @@ _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
 _DIM, _RED, _BOLD, _RESET = "\033[2m", "\033[31m", "\033[1m", "\033[0m"
 
 speaker: contextvars.ContextVar[str] = contextvars.ContextVar("speaker", default=RUNNER)
-"""The app whose sidecar is running, for the log: sidecars share this process."""
+"""The label for log lines of the current task, needed because all sidecars share this process."""
 
 
 class Output:
     """`on_closed` is called, in another thread, when the terminal is gone."""
 
-    def __init__(self, stream: TextIO, labels: Iterable[str], colour: bool, on_closed: Callable[[], None]) -> None:
+    def __init__(self, stream: TextIO, labels: Iterable[str], colour: bool, on_closed: Callable[[], object]) -> None:
         self._stream = stream
         self._colour = colour
         self._on_closed = on_closed
@@ -54,7 +56,7 @@ class Output:
         self._put(f"{self._prefix(label, self._app_bar)} {line}")
 
     def said(self, label: str, line: str, wrong: bool = False) -> None:
-        """A line of the sidecar or the runner about `label`; RUNNER stands for the whole mesh."""
+        """Writes a sidecar's or the runner's line about `label`; RUNNER stands for the whole mesh."""
         start, end = ((_RED if wrong else _DIM), _RESET) if self._colour else ("", "")
         self._put(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
 
@@ -68,7 +70,7 @@ class Output:
         return list(self._tails[label])
 
     def close(self) -> None:
-        """Write the waiting lines, at most for FLUSH_SECONDS."""
+        """Flushes the queued lines. Waits up to FLUSH_SECONDS for room in the queue, then as long for the writer."""
         with contextlib.suppress(queue.Full):
             self._lines.put(None, timeout=FLUSH_SECONDS)
             self._writer.join(FLUSH_SECONDS)
@@ -114,6 +116,24 @@ class ToOutput(logging.Handler):
         if record.exc_info:
             for line in logging.Formatter().formatException(record.exc_info).splitlines():
                 self._output.said(speaker.get(), line, True)
+
+
+@contextlib.asynccontextmanager
+async def terminal(labels: Iterable[str], on_closed: Callable[[], object]) -> AsyncIterator[Output]:
+    """The Output on standard output. It gets the log of this process too, until the block ends."""
+    colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    output = Output(sys.stdout, labels, colour, on_closed)
+    root = logging.getLogger()
+    before = root.handlers[:], root.level
+    root.handlers = [ToOutput(output)]
+    root.setLevel(os.environ.get("MESHQ_LOG_LEVEL", "warning").upper())
+    logging.getLogger("pika").setLevel(logging.CRITICAL)
+    logging.getLogger("asyncio").setLevel(logging.WARNING)
+    try:
+        yield output
+    finally:
+        root.handlers, root.level = before
+        await asyncio.to_thread(output.close)
 
 
 async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None]) -> None:

@@ -1,27 +1,27 @@
-"""Makes a plan from mesh.yaml: which app gets which ports, which environment, and which name on the terminal. This file
-only decides; checks.py asks the machine."""
+"""Turns mesh.yaml into a plan: each app's ports, environment and terminal label. Only checks.py probes the machine."""
 
 import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
 from meshq.core import names
 from meshq.core.instances import Current
 from meshq.core.scaling.values import ScalingPolicy
-from meshq.core.selectors import Address
+from meshq.core.selectors import Address, major_selector
 from meshq.core.subscriptions import Existing, Mode, Pattern
-from meshq.dev import addresses
 from meshq.dev.meshfile import NOT_HERE, App, MeshFile, place
-from meshq.settings.yaml_file import BadFile, FileFault
+from meshq.settings import BadSettings, SettingFault
 
 FIRST_PORT = 3600
 STEP = 10
 APP_OFFSET = 5
-"""How far the port of an app without a port of its own is above its sidecar's, if that port is free. So it is the same
-each time. It also lies below the range for outgoing connections, so that none has taken it after a restart."""
+"""An app without a `port` gets its sidecar's port plus this offset, if that is free. The port is then the same in each
+run, and below the ephemeral range, so no outgoing connection takes it during a restart.
+"""
 MAX_PORT = 65535
 
 FOR_ALL_SIDECARS = (
@@ -31,16 +31,16 @@ FOR_ALL_SIDECARS = (
 """Settings that every sidecar gets from the environment of `meshq dev`."""
 NO_PROXY = "localhost,127.0.0.1"
 USUAL_APP_TIMEOUT = "60s"
-"""MESHQ_APP_TIMEOUT if it is not set."""
+"""The default of MESHQ_APP_TIMEOUT."""
 
 FreePort = Callable[[int, frozenset[int]], int]
-"""A free port: the preferred one if possible, and none of those given."""
+"""Returns a free port outside the given set, the preferred one if possible."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedReplica:
     label: str
-    """The beginning of its lines on the terminal; no two replicas have the same."""
+    """The unique prefix of the replica's lines on the terminal."""
     name: str
     """The name of its app: the label without the number of the replica."""
     app: App
@@ -52,11 +52,16 @@ class PlannedReplica:
     """None for an app that only calls out."""
     sidecar_port: int
     intercept: Mapping[int, Address]
-    """The further ports of its sidecar: those that the file names, and those of `urls`."""
+    """The sidecar's extra ports: those that the file names, and those in `urls`."""
     urls: Mapping[str, str]
     """Variable -> the URL of another service."""
     environment: Mapping[str, str]
     sidecar_environment: Mapping[str, str]
+
+    @property
+    def shared_ports(self) -> Mapping[int, Address]:
+        """The intercepted ports that this replica's sidecar serves for all replicas of its app."""
+        return self.app.intercept if self.replica == 0 else {}
 
     @property
     def admin_port(self) -> int:
@@ -92,13 +97,15 @@ class Plan:
     warnings: tuple[str, ...]
 
     @property
+    def by_app(self) -> list[tuple[PlannedReplica, ...]]:
+        """The replicas of each app, in the order of the file."""
+        return [tuple(units) for _, units in groupby(self.units, key=lambda unit: unit.index)]
+
+    @property
     def scaled(self) -> tuple[Scaled, ...]:
-        places: dict[int, list[PlannedReplica]] = defaultdict(list)
-        for unit in self.units:
-            places[unit.index].append(unit)
         return tuple(
-            Scaled(units[0].name, names.topic(app.service, app.version.major), app.scale, tuple(units))
-            for units in places.values()
+            Scaled(units[0].name, names.topic(app.service, app.version.major), app.scale, units)
+            for units in self.by_app
             if (app := units[0].app).scale is not None
         )
 
@@ -113,33 +120,18 @@ class Plan:
 def make_plan(
     mesh: MeshFile, folder: Path, environment: Mapping[str, str], control_port: int, free_port: FreePort
 ) -> Plan:
-    """`folder` is that of the file. Raises BadFile with every contradiction in it."""
+    """`folder` holds the mesh file. Raises BadSettings with every contradiction in the file."""
     sidecar_ports = _sidecar_ports(mesh.apps)
     faults = _port_faults(mesh.apps, sidecar_ports, control_port)
     faults += [
-        FileFault(name, f"{NOT_HERE}; unset it")
+        SettingFault(name, f"{NOT_HERE}; unset it")
         for name in ("MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE")
         if environment.get(name, "").lower() not in ("", "0", "false", "off", "no")
     ]
-    faults += [
-        FileFault(
-            place(mesh.apps, index, "subscribe"), "events are posted to the app, but port: 0 means that it has no port"
-        )
-        for index, app in enumerate(mesh.apps)
-        if app.subscribe and not app.serves
-    ]
-    faults += [
-        FileFault(
-            place(mesh.apps, index, "subscribe"),
-            f"the embedded broker has no {each.events}: name the RabbitMQ that has it, broker: amqp://host (or --broker)",
-        )
-        for index, app in enumerate(mesh.apps)
-        for each in app.subscribe
-        if isinstance(each.events, Existing) and mesh.broker == "embedded:"
-    ]
+    faults += _subscription_faults(mesh)
     faults += _scale_faults(mesh.apps)
     if faults:
-        raise BadFile(faults)
+        raise BadSettings(faults)
     taken = {port for _, port in _claims(mesh.apps, sidecar_ports, control_port)}
     labels = iter(_labels(mesh.apps))
     units: list[PlannedReplica] = []
@@ -148,7 +140,7 @@ def make_plan(
             own = app.port if replica == 0 else None
             port = None if not app.serves else own or free_port(sidecar_port + APP_OFFSET, frozenset(taken))
             taken.add(port or 0)
-            # All replicas share one localhost, so only the first replica's sidecar listens there, for all.
+            # All replicas share one localhost, so the first replica's sidecar serves these ports for all.
             intercept = dict(app.intercept) if replica == 0 else {}
             urls, opened = _ways_to_others(mesh.apps, app, sidecar_port, free_port, taken)
             intercept |= opened
@@ -168,22 +160,6 @@ def make_plan(
                 )
             )
     return Plan(mesh.mesh, mesh.broker, mesh.registry, control_port, tuple(units), tuple(_warnings(mesh)))
-
-
-def _ways_to_others(
-    apps: tuple[App, ...], app: App, sidecar_port: int, free_port: FreePort, taken: set[int]
-) -> tuple[dict[str, str], dict[int, Address]]:
-    """Variable -> URL for each other service, and the ports on which the sidecar listens for them."""
-    urls: dict[str, str] = {}
-    opened: dict[int, Address] = {}
-    for variable, address in addresses.others(apps, app).items():
-        port = addresses.port_in_file(address, app.intercept)
-        if port is None:
-            port = free_port(addresses.preferred_port(sidecar_port, len(opened)), frozenset(taken))
-            opened[port] = address
-            taken.add(port)
-        urls[variable] = f"http://127.0.0.1:{port}"
-    return urls, opened
 
 
 def _sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
@@ -224,22 +200,19 @@ def _claims(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port:
     """Every port that is known before anything runs, and its owner."""
     claims = [("the control API (--control-port)", control_port)] if control_port else []
     for index, app in enumerate(apps):
+        at = place(app, index, "sidecarPort")
         for port in sidecar_ports[index]:
-            claims += [
-                (f"{place(apps, index, 'sidecarPort')}", port),
-                (f"{place(apps, index, 'sidecarPort')} + 1", port + 1),
-                (f"{place(apps, index, 'sidecarPort')} + 2", port + 2),
-            ]
-        claims += [(place(apps, index, f"intercept.{port}"), port) for port in app.intercept]
+            claims += [(at, port), (f"{at} + 1", port + 1), (f"{at} + 2", port + 2)]
+        claims += [(place(app, index, f"intercept.{port}"), port) for port in app.intercept]
         if app.port:
-            claims.append((place(apps, index, "port"), app.port))
+            claims.append((place(app, index, "port"), app.port))
     return claims
 
 
-def _port_faults(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port: int) -> list[FileFault]:
+def _port_faults(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port: int) -> list[SettingFault]:
     faults = [
-        FileFault(
-            place(apps, index, "port"),
+        SettingFault(
+            place(app, index, "port"),
             f"{app.port} can be used by one replica only, and there are {app.replicas}: leave port out, and each replica gets its own in $PORT",
         )
         for index, app in enumerate(apps)
@@ -250,33 +223,47 @@ def _port_faults(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_
         holders[port].append(holder)
     for port, claimed in sorted(holders.items()):
         if port > MAX_PORT:
-            faults.append(FileFault(claimed[0], f"{port} is above 65535, the last port"))
+            faults.append(SettingFault(claimed[0], f"{port} is above 65535, the last port"))
         elif len(claimed) > 1:
-            faults.append(FileFault(claimed[-1], f"port {port} is also {', '.join(claimed[:-1])}: give each its own"))
+            faults.append(
+                SettingFault(claimed[-1], f"port {port} is also {', '.join(claimed[:-1])}: give each its own")
+            )
     return faults
 
 
-def _scale_faults(apps: tuple[App, ...]) -> Iterable[FileFault]:
+def _subscription_faults(mesh: MeshFile) -> Iterable[SettingFault]:
+    for index, app in enumerate(mesh.apps):
+        at = place(app, index, "subscribe")
+        if app.subscribe and not app.serves:
+            yield SettingFault(at, "events are posted to the app, but port: 0 means that it has no port")
+        for each in app.subscribe:
+            if isinstance(each.events, Existing) and mesh.broker == "embedded:":
+                hint = "name the RabbitMQ that has it, broker: amqp://host (or --broker)"
+                yield SettingFault(at, f"the embedded broker has no {each.events}: {hint}")
+
+
+def _scale_faults(apps: tuple[App, ...]) -> Iterable[SettingFault]:
     topics = [names.topic(app.service, app.version.major) for app in apps]
     for index, app in enumerate(apps):
         if app.scale is None:
             continue
-        at = place(apps, index, "scale")
+        at = place(app, index, "scale")
+        other = next((i for i, topic in enumerate(topics) if topic == topics[index] and i != index), None)
         if not app.serves:
-            yield FileFault(
+            yield SettingFault(
                 at,
                 "an app that only calls out gets no messages to scale by, and port: 0 makes it such an app: give replicas",
             )
-        elif (
-            other := next((i for i, topic in enumerate(topics) if topic == topics[index] and i != index), None)
-        ) is not None:
-            yield FileFault(
+        elif other is not None:
+            yield SettingFault(
                 at,
-                f"the signal is that of {topics[index]}, and {place(apps, other, 'version')} serves it too: "
-                "one app of a topic can follow it, if it is the only one",
+                f"the signal is that of {topics[index]}, and {place(apps[other], other, 'version')} serves it too: "
+                "only a topic with a single app can be scaled",
             )
         elif not app.scale.min and any(each.mode is Mode.REPLAY for each in app.subscribe):
-            yield FileFault(at, "a replay needs a running replica, and min 0 may leave none: give a min of 1 or more")
+            yield SettingFault(
+                at, "a replay needs a running replica, and min 0 may leave none: give a min of 1 or more"
+            )
 
 
 def _warnings(mesh: MeshFile) -> Iterable[str]:
@@ -302,17 +289,13 @@ def _app_environment(
         made |= {"HTTP_PROXY": url, "http_proxy": url}
     elif before := environment.get("no_proxy") or environment.get("NO_PROXY"):
         past = f"{before},{NO_PROXY}"
-    # A company's proxy knows nothing of this machine's ports.
+    # A corporate proxy cannot reach this machine's ports.
     made |= {"NO_PROXY": past, "no_proxy": past}
     return made | urls | app.env
 
 
 def _sidecar_environment(
-    mesh: MeshFile,
-    app: App,
-    environment: Mapping[str, str],
-    port: int | None,
-    sidecar_port: int,
+    mesh: MeshFile, app: App, environment: Mapping[str, str], port: int | None, sidecar_port: int
 ) -> dict[str, str]:
     made = {name: environment[name] for name in FOR_ALL_SIDECARS if name in environment}
     made.setdefault("MESHQ_ORIGINS", "local")
@@ -328,7 +311,7 @@ def _sidecar_environment(
         "MESHQ_DNS_PORT": str(sidecar_port + 2),
     }
     if logged := [*_replayed(mesh), *filter(None, [environment.get("MESHQ_LOG_EVENTS")])]:
-        # All sidecars ask for the logs, because a log has only the events after the first request for it.
+        # Every sidecar declares the logs, because a log holds only the events published after its creation.
         made["MESHQ_LOG_EVENTS"] = ",".join(logged)
     if app.subscribe:
         made["MESHQ_SUBSCRIBE"] = json.dumps([subscription.as_json() for subscription in app.subscribe])
@@ -345,3 +328,69 @@ def _replayed(mesh: MeshFile) -> list[str]:
     return sorted(
         {str(each.events) for each in subscriptions if each.mode is Mode.REPLAY and isinstance(each.events, Pattern)}
     )
+
+
+# --- how an app finds other services ----------------------------------------------------------------------------------
+# By `ORDERS_URL=http://127.0.0.1:3606` in its environment. At that port its own sidecar listens for calls to orders.
+# This works with every client in every language. Names under localhost are resolved only by curl and browsers, only some
+# libraries read HTTP_PROXY, and clients that join URLs lose a path in front of the app's own.
+
+FIRST, IN_A_ROW, FURTHER = 6, 4, 10_000
+
+
+def _ways_to_others(
+    apps: tuple[App, ...], app: App, sidecar_port: int, free_port: FreePort, taken: set[int]
+) -> tuple[dict[str, str], dict[int, Address]]:
+    """Variable -> URL for each other service, and the ports on which the sidecar listens for them."""
+    urls: dict[str, str] = {}
+    opened: dict[int, Address] = {}
+    for variable, address in _others(apps, app).items():
+        port = _port_in_file(address, app.intercept)
+        if port is None:
+            port = free_port(_preferred_port(sidecar_port, len(opened)), frozenset(taken))
+            opened[port] = address
+            taken.add(port)
+        urls[variable] = f"http://127.0.0.1:{port}"
+    return urls, opened
+
+
+def _preferred_port(sidecar_port: int, number: int) -> int:
+    """The port for the `number`-th address, counted from 0. It lies in the sidecar's own block of ten or, when that is
+    full, 10,000 higher, which is still below the ephemeral range.
+
+    >>> [_preferred_port(3600, number) for number in (0, 3, 4)]
+    [3606, 3609, 13606]
+    """
+    row, place = divmod(number, IN_A_ROW)
+    return sidecar_port + FIRST + place + FURTHER * row
+
+
+def _others(apps: Iterable[App], own: App) -> dict[str, Address]:
+    """Variable -> address. A service with several major versions has ORDERS_V1_URL for each, and ORDERS_URL."""
+    majors: dict[str, set[int]] = defaultdict(set)
+    for app in apps:
+        if app.serves and app.service != own.service:
+            majors[app.service].add(app.version.major)
+    found: dict[str, Address] = {}
+    for service, versions in majors.items():
+        if len(versions) > 1:
+            for major in sorted(versions):
+                found.setdefault(_variable(f"{service}-v{major}"), Address(service, major_selector(major)))
+        found[_variable(service)] = Address(service)
+    # Variables that the file sets win, and MESHQ_* are settings.
+    return {name: to for name, to in found.items() if name not in own.env and not name.startswith("MESHQ_")}
+
+
+def _port_in_file(address: Address, intercept: Mapping[int, Address]) -> int | None:
+    """The port that the file already intercepts for `address`. A port for one version also serves calls without a
+    version.
+    """
+    exact = [port for port, listed in intercept.items() if listed == address]
+    same = [
+        port for port, listed in intercept.items() if listed.service == address.service and address.selector is None
+    ]
+    return next(iter(exact + same), None)
+
+
+def _variable(service: str) -> str:
+    return f"{service.upper().replace('-', '_')}_URL"

@@ -6,9 +6,9 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import NamedTuple
 
 from meshq.dev import guard
 from meshq.dev.output import read_lines
@@ -18,11 +18,11 @@ from meshq.tasks import Tasks, happens
 FIRST_DELAY = 0.5
 LONGEST_DELAY = 10.0
 STEADY_SECONDS = 30.0
-"""After this long the next restart waits only FIRST_DELAY again."""
+"""A run this long resets the restart delay to FIRST_DELAY."""
 LEFTOVER_SECONDS = 1.0
 """Seconds for which the output of an exited program is still read: one of its children may hold the pipe."""
 GROUP_SECONDS = 10.0
-"""Seconds for the children of a program that ended on SIGTERM to end too."""
+"""Seconds that a program's children get to end after the program has ended on SIGTERM."""
 ENDED_BY_US = frozenset({0, -signal.SIGTERM, 128 + signal.SIGTERM})
 """Exit codes of a program that obeyed SIGTERM."""
 
@@ -40,17 +40,11 @@ class Backoff:
 
 
 class Restart(Enum):
-    """When a program that ended by itself is started again."""
+    """When to restart a program that has ended by itself."""
 
     ALWAYS = "always"
     ON_FAILURE = "on-failure"
     NEVER = "never"
-
-
-class AppCommand(NamedTuple):
-    arguments: Sequence[str]
-    directory: Path
-    environment: Mapping[str, str]
 
 
 class Guard:
@@ -81,37 +75,34 @@ class Guard:
             await self._process.wait()
 
 
+@dataclass(eq=False, repr=False)  # the environment may have secrets
 class KeptRunning:
-    """Keeps a command running from `start` until `terminate` or `kill`. `on_line` gets its output, `say` the events in
-    its life; `wrong` marks bad ones."""
+    """Keeps a command running from `start` until `terminate` or `kill`."""
 
-    def __init__(
-        self,
-        command: AppCommand,
-        on_line: Callable[[str], None],
-        say: Callable[[str, bool], None],
-        guard: Guard,
-        clock: Clock,
-        restart: Restart = Restart.ALWAYS,
-    ) -> None:
+    arguments: Sequence[str]
+    directory: Path
+    environment: Mapping[str, str]
+    on_line: Callable[[str], None]
+    """Gets each line of the command's output."""
+    say: Callable[[str, bool], None]
+    """Receives a message for each exit or failed start, and whether it is an error."""
+    guard: Guard
+    clock: Clock
+    restart: Restart
+
+    def __post_init__(self) -> None:
         # Over all starts:
         self.starts = 0
         self.started = asyncio.Event()
         """Set at each start; a task that waits for the next start clears it."""
         self.exit_code: int | None = None
-        """Of the last exit; None before the first."""
+        """The last exit code; None before the first exit."""
         self.done = False
         """Whether it ended by itself and is not started again."""
-        self._command = command
-        self._on_line = on_line
-        self._say = say
-        self._guard = guard
-        self._clock = clock
-        self._restart = restart
         self._tasks = Tasks()
         self._stopping = asyncio.Event()
-        self._ended = asyncio.Event()
-        # The present start:
+        self._keeping: asyncio.Task[None] | None = None
+        # The current run:
         self.pid: int | None = None
         """None while it does not run."""
         self._started_at = 0.0
@@ -119,93 +110,80 @@ class KeptRunning:
     @property
     def uptime(self) -> float:
         """Seconds since the last start; 0 while it does not run."""
-        return 0.0 if self.pid is None else self._clock.monotonic() - self._started_at
+        return 0.0 if self.pid is None else self.clock.monotonic() - self._started_at
 
     def start(self) -> None:
-        self._tasks.start(self._keep(), "keep a program running")
+        self._keeping = self._tasks.start(self._keep(), "keep a program running")
 
     async def terminate(self) -> None:
         """Send SIGTERM and wait for the end. The caller limits the time."""
-        self._stop(signal.SIGTERM)
-        await self._ended.wait()
+        await self._stop(signal.SIGTERM)
 
     async def kill(self) -> None:
-        self._stop(signal.SIGKILL)
-        await self._ended.wait()
+        await self._stop(signal.SIGKILL)
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    def _stop(self, number: signal.Signals) -> None:
+    async def _stop(self, number: signal.Signals) -> None:
         self._stopping.set()
-        if self.starts == 0:
-            self._ended.set()
         if self.pid is not None:
             _signal_group(self.pid, number)
+        if self._keeping is not None:
+            await asyncio.wait([self._keeping])
 
     async def _keep(self) -> None:
         backoff = Backoff()
-        try:
-            while not self._stopping.is_set():
-                lived = await self._run()
-                if self._stopping.is_set():
-                    return
-                if self._restart is Restart.NEVER or (self._restart is Restart.ON_FAILURE and self.exit_code == 0):
-                    self.done = True
-                    self._say(f"ended {_how(self.exit_code)} after {lived:.1f} s", self.exit_code != 0)
-                    return
-                delay = backoff.after(lived)
-                self._say(f"exited {_how(self.exit_code)} after {lived:.1f} s; starting again in {delay:g} s", True)
-                await happens(self._stopping, delay)
-        finally:
-            self._ended.set()
+        while not self._stopping.is_set():
+            lived = await self._run()
+            if self._stopping.is_set():
+                return
+            if self.restart is Restart.NEVER or (self.restart is Restart.ON_FAILURE and self.exit_code == 0):
+                self.done = True
+                self.say(f"ended {_how(self.exit_code)} after {lived:.1f} s", self.exit_code != 0)
+                return
+            delay = backoff.after(lived)
+            self.say(f"exited {_how(self.exit_code)} after {lived:.1f} s; starting again in {delay:g} s", True)
+            await happens(self._stopping, delay)
 
     async def _run(self) -> float:
         """Run the command once. Returns the seconds that it lived."""
         self.starts += 1
-        self._started_at = self._clock.monotonic()
+        self._started_at = self.clock.monotonic()
         try:
             process = await asyncio.create_subprocess_exec(
-                *self._command.arguments,
-                cwd=self._command.directory,
-                env=dict(self._command.environment),
+                *self.arguments,
+                cwd=self.directory,
+                env=dict(self.environment),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
                 start_new_session=True,  # with its own group, so that the terminal's Ctrl-C does not reach it
             )
         except OSError as error:
-            self._say(f"cannot be started: {error}", True)
+            self.say(f"cannot be started: {error}", True)
             self.exit_code = 127
             return 0.0
-        self._guard.started(process.pid)
+        self.guard.started(process.pid)
         self.pid = process.pid
         self.started.set()
         if self._stopping.is_set():  # it was told to end while it was being started
             _signal_group(process.pid, signal.SIGKILL)
         assert process.stdout is not None
         reading = Tasks()
-        read = asyncio.Event()
-        reading.start(self._read(process.stdout, read), "read a program's output")
+        read = reading.start(read_lines(process.stdout, self.on_line), "read a program's output")
         try:
             self.exit_code = await process.wait()
         finally:
-            # After SIGTERM a shell may end before its program. The program gets time too, for as long as it holds the
-            # pipe.
+            # After SIGTERM a shell may exit before its program, so wait for as long as the program holds the pipe.
             if self._stopping.is_set():
-                await happens(read, GROUP_SECONDS)
+                await asyncio.wait([read], timeout=GROUP_SECONDS)
             _signal_group(process.pid, signal.SIGKILL)  # children that are left
             self.pid = None
-            self._guard.ended(process.pid)
-            await happens(read, LEFTOVER_SECONDS)
+            self.guard.ended(process.pid)
+            await asyncio.wait([read], timeout=LEFTOVER_SECONDS)
             await reading.close()
-        return self._clock.monotonic() - self._started_at
-
-    async def _read(self, reader: asyncio.StreamReader, done: asyncio.Event) -> None:
-        try:
-            await read_lines(reader, self._on_line)
-        finally:
-            done.set()
+        return self.clock.monotonic() - self._started_at
 
 
 def _signal_group(group: int, number: signal.Signals) -> None:

@@ -3,15 +3,17 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from meshq.adapters.http.probe import probe
 from meshq.dev import checks
 from meshq.dev.output import Output, speaker
 from meshq.dev.plan import PlannedReplica
-from meshq.dev.process import AppCommand, Guard, KeptRunning, Restart
+from meshq.dev.process import Guard, KeptRunning, Restart
 from meshq.ports import Clock
-from meshq.tasks import Tasks
+from meshq.tasks import Tasks, in_time
 from meshq_sidecar.app import Sidecar
 
 PROBE_SECONDS = 2.0
@@ -20,68 +22,61 @@ WATCH_EVERY = 0.1
 SETTLED_SECONDS = 1.0
 """An app without a port is ready after so many seconds."""
 MOST_STARTS = 5
-"""An app that exits this often without having been ready is given up."""
+"""The runner gives up on an app that exits this often without becoming ready."""
 LAST_ANSWERS = 5.0
-"""Seconds for a sidecar whose app has ended: it may still wait for an answer of another app that has ended."""
+"""Seconds that a sidecar may drain after its app has ended. It may be waiting for another app that has ended too."""
 LOOK_EVERY = 5.0
 """Seconds between two looks at the ports of an app that is not ready."""
 
 
+@dataclass(eq=False, repr=False)  # the environments may have secrets
 class Replica:
-    """Use `start_sidecar` and `start_app`; to end it `drain`, `terminate` or `kill`, and in any case `close`.
-    `on_ready` is called when it is ready for the first time, `on_hopeless` if it is not ready after `ready_within`
-    seconds."""
+    """Use `start_sidecar` and `start_app`; to end it `drain`, `terminate` or `kill`, and in any case `close`."""
 
-    def __init__(
-        self,
-        unit: PlannedReplica,
-        sidecar: Sidecar,
-        guard: Guard,
-        output: Output,
-        clock: Clock,
-        ready_within: float,
-        on_ready: Callable[[], None],
-        on_hopeless: "Callable[[Replica], None]",
-    ) -> None:
-        self.unit = unit
-        self.sidecar = sidecar
+    unit: PlannedReplica
+    sidecar: Sidecar
+    guard: Guard
+    output: Output
+    clock: Clock
+    ready_within: float
+    on_ready: Callable[[], None]
+    """Called when the replica first becomes ready."""
+    on_hopeless: "Callable[[Replica], None]"
+    """Called if the replica is not ready after `ready_within` seconds, or its app has been given up."""
+
+    def __post_init__(self) -> None:
+        unit = self.unit
+        self.label = unit.label
         self.app = KeptRunning(
-            AppCommand([checks.SHELL, "-c", checks.command_line(unit.app.command)], unit.directory, unit.environment),
-            lambda line: output.app(unit.label, line),
-            lambda text, wrong: output.said(unit.label, text, wrong),
-            guard,
-            clock,
+            [checks.SHELL, "-c", checks.command_line(unit.app.command)],
+            unit.directory,
+            unit.environment,
+            partial(self.output.app, unit.label),
+            partial(self.output.said, unit.label),
+            self.guard,
+            self.clock,
             unit.app.restart if unit.app.scale is None else Restart.ALWAYS,
         )
         self.ready = False
         self.why_not = "it was not started"
         self.blames_app = True
-        """Whether the app is the cause, and not an absent broker."""
+        """Whether the app, rather than the broker or the registry, keeps the replica from being ready."""
         self._elsewhere = ""
-        """A sentence about the other port on which the app listens."""
+        """A hint for the user if the app does not listen on its port."""
         self.hopeless = False
         self.leaving = False
         """Whether it is no longer needed. It ends when its app has nothing to do."""
-        self._output = output
-        self._clock = clock
-        self._ready_within = ready_within
-        self._on_ready = on_ready
-        self._on_hopeless = on_hopeless
         self._tasks = Tasks()
         self._step = asyncio.Lock()
-        """Held while the sidecar starts, drains or closes, so that one happens after the other."""
+        """Serialises the sidecar's start, drain and close."""
         self._takes = False
         """Whether its sidecar runs and is not drained."""
         self._closed = False
 
-    @property
-    def label(self) -> str:
-        return self.unit.label
-
     async def start_sidecar(self) -> None:
         """Raises meshq_sidecar.api.listening.PortTaken, OSError."""
         async with self._step:
-            await asyncio.gather(self._start_sidecar())  # as a task, which has variables of its own
+            await asyncio.gather(self._start_sidecar())  # as a task, so that it gets its own context
             self._takes = True
 
     async def _start_sidecar(self) -> None:
@@ -104,8 +99,7 @@ class Replica:
         await self.app.terminate()
         async with self._step:
             if not self._closed:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self.sidecar.drain(), LAST_ANSWERS)
+                await in_time(self.sidecar.drain(), LAST_ANSWERS)
 
     async def kill(self) -> None:
         await self.app.kill()
@@ -138,31 +132,31 @@ class Replica:
         while port is not None:
             self.app.started.clear()
             await self.app.started.wait()
-            begun = self._clock.monotonic()
+            begun = self.clock.monotonic()
             await self._until_answers(port, health)
-            self._output.said(self.label, f"ready again after {self._clock.monotonic() - begun:.1f} s")
+            self.output.said(self.label, f"ready again after {self.clock.monotonic() - begun:.1f} s")
 
     async def _become_ready(self) -> None:
-        begun = self._clock.monotonic()
+        begun = self.clock.monotonic()
         look_at = LOOK_EVERY
         while True:
             self.look()
-            took = self._clock.monotonic() - begun
+            took = self.clock.monotonic() - begun
             if not self.why_not:
                 break
             if took >= look_at:
                 look_at += LOOK_EVERY
                 before, self._elsewhere = self._elsewhere, await self._where_it_listens()
                 if self._elsewhere and self._elsewhere != before:
-                    self._output.said(self.label, f"not ready after {took:.0f} s: {self._elsewhere}", wrong=True)
+                    self.output.said(self.label, f"not ready after {took:.0f} s: {self._elsewhere}", wrong=True)
             given_up = self.app.done or (self.app.starts >= MOST_STARTS and self.app.pid is None)
-            if not self.hopeless and (given_up or took >= self._ready_within):
+            if not self.hopeless and (given_up or took >= self.ready_within):
                 self.hopeless = True
-                self._on_hopeless(self)
+                self.on_hopeless(self)
             await asyncio.sleep(WATCH_EVERY)
         self.ready = True
-        self._output.said(self.label, f"ready after {took:.1f} s")
-        self._on_ready()
+        self.output.said(self.label, f"ready after {took:.1f} s")
+        self.on_ready()
 
     def look(self) -> None:
         self.why_not = self._why_not_ready()
@@ -177,14 +171,14 @@ class Replica:
         return _exits(self.app) or self._fault()
 
     def _fault(self) -> str:
-        """The sidecar's own fault, or else its fault with the app."""
+        """The sidecar's own fault, or else the fault that it sees in the app."""
         faults = self.sidecar.faults
         own = faults.pop("app", "")
         self.blames_app = not faults
         return next((f"{name}: {fault}" for name, fault in faults.items()), own and (self._elsewhere or own))
 
     async def _where_it_listens(self) -> str:
-        """A sentence if the app listens on another port; "" if nothing can be said."""
+        """A hint if the app does not listen on its port; "" if there is nothing to say."""
         port, pid = self.unit.port, self.app.pid
         if port is None or pid is None or not self.blames_app:
             return ""

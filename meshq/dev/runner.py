@@ -1,13 +1,11 @@
-"""One run of `meshq dev`. `run` shows its order: put together, start, wait, stop callers first, tidy up."""
+"""One run of `meshq dev`: set up, start, wait, stop (callers first), clean up."""
 
 import asyncio
-import logging
 import os
 import signal
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -17,22 +15,19 @@ from meshq.adapters.lock import Unusable
 from meshq.control.app import Control
 from meshq.control.tokens import Tokens, parse_secrets
 from meshq.dev import banner, checks, servers
-from meshq.dev.asleep import Asleep
-from meshq.dev.output import RUNNER, Output, ToOutput
+from meshq.dev.output import RUNNER, terminal
 from meshq.dev.plan import Plan, PlannedReplica
 from meshq.dev.process import ENDED_BY_US, Guard
 from meshq.dev.replica import WATCH_EVERY, Replica, Replicas
-from meshq.dev.scaling import ReplicaScaler
+from meshq.dev.scaling import Asleep, ReplicaScaler
 from meshq.dev.servers import Servers, settings_of
 from meshq.dev.state import AlreadyRunning, Folder, Running
 from meshq.ports import RegistryAway
 from meshq.scaling.on_demand import OnDemand
 from meshq.scaling.sampler import Sampler
-from meshq.settings import BadSettings
-from meshq.tasks import Tasks, happens
+from meshq.settings import BadSettings, SettingFault
+from meshq.tasks import Tasks, happens, in_time
 from meshq_sidecar.api.listening import PortTaken
-
-logger = logging.getLogger(__name__)
 
 DRAIN_SECONDS = 25.0
 QUIET_SECONDS = 5.0
@@ -43,42 +38,28 @@ FREED_SECONDS = 3.0
 """Seconds to wait for ports that apps of a killed run may still hold (guard.py ends them)."""
 
 
-@dataclass(frozen=True, slots=True)
-class RunOptions:
-    file: Path
-    seconds: float | None
-    """The run ends by itself after so many seconds; None: it does not."""
-    ready_within: float
-
-
-class CannotStart(Exception):
-    """Nothing was started. Each fault is one sentence."""
-
-    def __init__(self, faults: list[str]) -> None:
-        super().__init__("; ".join(faults))
-        self.faults = faults
-
-
 @contextmanager
 def _faults() -> Iterator[None]:
-    """Turns every fault that a user can mend into CannotStart."""
+    """Turns every fault that a user can fix into BadSettings."""
     try:
         yield
-    except BadSettings as bad:
-        raise CannotStart([str(fault) for fault in bad.faults]) from bad
     except OSError as error:
-        raise CannotStart([f"{error.filename}: {error.strerror}" if error.filename else str(error)]) from error
+        fault = (
+            SettingFault(str(error.filename), str(error.strerror)) if error.filename else SettingFault("", str(error))
+        )
+        raise BadSettings([fault]) from error
     except (AlreadyRunning, PortTaken, Unusable, ValueError) as error:
-        raise CannotStart([str(error)]) from error
+        raise BadSettings([SettingFault("", str(error))]) from error
 
 
 class Runner:
-    """One run of a plan. `run` returns the exit code. Raises CannotStart."""
+    """One run of the plan that `file` gave. The run ends by itself after `seconds`, unless that is None."""
 
-    def __init__(self, plan: Plan, options: RunOptions, output: Output) -> None:
+    def __init__(self, plan: Plan, file: Path, seconds: float | None, ready_within: float) -> None:
         self._plan = plan
-        self._options = options
-        self._output = output
+        self._file = file
+        self._seconds = seconds
+        self._ready_within = ready_within
         self._clock = SystemClock()
         self._guard = Guard()
         self._asleep: list[Asleep] = []
@@ -91,15 +72,16 @@ class Runner:
         self._tasks = Tasks()
 
     async def run(self) -> int:
-        async with AsyncExitStack() as stack:
-            with _faults():
-                await self._start(stack)
-            await happens(self._over, self._options.seconds)
-            await self._end()
-        for failure in self._failures:
-            self._output.said(RUNNER, failure, wrong=True)
-        if not self._failures:
-            self._output.said(RUNNER, "ended without faults")
+        """Returns the exit code. Raises BadSettings if the run cannot start."""
+        stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
+        async with terminal([unit.label for unit in self._plan.units], stop) as self._output:
+            async with AsyncExitStack() as stack:
+                with _faults():
+                    await self._start(stack)
+                await happens(self._over, self._seconds)
+                await self._end()
+            for line in self._failures or ["ended without faults"]:
+                self._output.said(RUNNER, line, wrong=bool(self._failures))
         return 1 if self._failures else 0
 
     def stop(self) -> None:
@@ -110,7 +92,6 @@ class Runner:
             self._patience.reschedule(asyncio.get_running_loop().time())
 
     async def _start(self, stack: AsyncExitStack) -> None:
-        """The stack closes everything in the reverse order."""
         loop = asyncio.get_running_loop()
         ends = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
@@ -118,7 +99,7 @@ class Runner:
         for number in ends:
             loop.add_signal_handler(number, self.stop)
             stack.callback(loop.remove_signal_handler, number)
-        folder = Folder(self._options.file.parent)
+        folder = Folder(self._file.parent)
         stack.callback(folder.release)
         await self._check_ports(folder.left_behind)
         await self._guard.start()
@@ -133,7 +114,8 @@ class Runner:
         try:
             port = await control.start(self._plan.control_port)
         except OSError as error:
-            raise CannotStart([f"port {self._plan.control_port}, the control API's: {error.strerror}"]) from error
+            place = f"port {self._plan.control_port}, the control API's"
+            raise BadSettings([SettingFault(place, str(error.strerror))]) from error
         stack.push_async_callback(self._replicas.close)
         # Before any app can call. Otherwise the first ready version would get the calls without a version.
         with suppress(RegistryAway):
@@ -142,8 +124,8 @@ class Runner:
         for replica in first:
             await replica.start_sidecar()
         url = f"http://127.0.0.1:{port}"
-        folder.announce(Running(url, os.getpid(), str(self._options.file), self._plan.mesh))
-        for line in banner.lines(self._plan, self._options.file, url, self._output.bold):
+        folder.announce(Running(url, os.getpid(), str(self._file), self._plan.mesh))
+        for line in banner.lines(self._plan, self._file, url, self._output.bold):
             self._output.plain(line)
         for warning in self._plan.warnings:
             self._output.said(RUNNER, f"warning: {warning}", wrong=True)
@@ -154,29 +136,28 @@ class Runner:
             await self._start_scaling(there, stack)
 
     def _tokens(self, folder: Folder) -> Tokens:
-        """The environment's secrets, and the one of the folder, with which `meshq control token` makes tokens here."""
+        """Accepts the secrets in the environment, and the folder's secret, which `meshq control token` uses locally."""
         try:
             given = parse_secrets(os.environ.get("MESHQ_CONTROL_SECRET", ""))
             return Tokens(self._plan.mesh, (*given, folder.secret()))
         except ValueError as error:
-            raise CannotStart([f"MESHQ_CONTROL_SECRET: {error}"]) from error
+            raise BadSettings([SettingFault("MESHQ_CONTROL_SECRET", str(error))]) from error
 
     async def _check_ports(self, left_behind: bool) -> None:
         until = self._clock.monotonic() + (FREED_SECONDS if left_behind else 0)
         while taken := checks.taken_ports(self._plan.units, self._plan.control_port):
             if self._clock.monotonic() >= until:
-                raise CannotStart(taken)
+                raise BadSettings([SettingFault("", message) for message in taken])
             await asyncio.sleep(WATCH_EVERY)
 
     def _replica(self, unit: PlannedReplica, there: Servers) -> Replica:
-        sidecar, within = there.make_sidecar(unit), self._options.ready_within
+        sidecar, within = there.make_sidecar(unit), self._ready_within
         return Replica(
             unit, sidecar, self._guard, self._output, self._clock, within, self._look_at_all, self._on_hopeless
         )
 
     async def _start_scaling(self, there: Servers, stack: AsyncExitStack) -> None:
         stack.push_async_callback(there.registry.close)
-        await there.registry.open()
         stack.push_async_callback(there.broker.close)
         await there.broker.open()
         apps = {app.topic: app for app in self._plan.scaled}
@@ -198,18 +179,15 @@ class Runner:
         self._tasks.start(self._scale(sampler), "look how many replicas there should be")
 
     async def _scale(self, sampler: Sampler) -> None:
-        """Sleeping apps are made known first, because the sampler wakes only topics that it has seen."""
-        try:
-            async with asyncio.timeout(self._options.ready_within):
-                await asyncio.gather(*(asleep.run() for asleep in self._asleep))
-        except TimeoutError:
+        """Registers the sleeping apps first, because the sampler wakes only topics that it has seen."""
+        if not await in_time(asyncio.gather(*(asleep.run() for asleep in self._asleep)), self._ready_within):
             self._over.set()
             return
         self._look_at_all()
         await sampler.run()
 
     def _look_at_all(self) -> None:
-        """To be called when something became ready."""
+        """Announces once that all apps are ready. Call it whenever one becomes ready."""
         expected: list[Replica | Asleep] = [
             *(replica for replica in self._replicas.all if replica.unit.at_start),
             *self._asleep,
@@ -229,8 +207,7 @@ class Runner:
 
     def _on_hopeless(self, replica: Replica) -> None:
         """The run ends, unless another replica shows that the app can be ready."""
-        others = (other.ready for other in self._replicas.of(replica.unit.index))
-        if any(others):
+        if any(other.ready for other in self._replicas.of(replica.unit.index)):
             self._output.said(replica.label, f"is not ready: {replica.why_not}", wrong=True)
         else:
             self._over.set()
@@ -238,7 +215,7 @@ class Runner:
     def _about(self) -> dict[str, Any]:
         return {
             "mesh": self._plan.mesh,
-            "file": str(self._options.file),
+            "file": str(self._file),
             "apps": [replica.about() for replica in self._replicas.all],
             "scaled": [] if self._scaler is None else self._scaler.about(),
         }
@@ -273,8 +250,7 @@ class Runner:
                 await asyncio.wait(ends, timeout=GOODBYE_SECONDS)
 
     async def _quiet(self, serving: Sequence[Replica]) -> None:
-        """Wait until the apps no longer work for each other: a drained app takes no calls, for which others may
-        wait."""
+        """Waits until no requests run between the apps: a drained app would leave its callers waiting."""
         until = self._clock.monotonic() + QUIET_SECONDS
         looks = 0
         while looks < 2 and self._clock.monotonic() < until:
@@ -282,7 +258,7 @@ class Runner:
             await asyncio.sleep(WATCH_EVERY / 2)
 
     def _find_failures(self) -> None:
-        """To be called before the apps are told to end."""
+        """Call this before the apps are told to end."""
         for asleep in self._asleep:
             if not asleep.ready:
                 self._failures.append(f"{asleep.label} cannot get messages while it has no replica: {asleep.why_not}")
@@ -296,12 +272,12 @@ class Runner:
                 said = self._output.tail(replica.label) if replica.blames_app else []
                 # An app that cannot start says the same at every attempt, so each line is shown once.
                 self._failures += [f"  {replica.label} said: {line}" for line in dict.fromkeys(said)]
-            elif self._options.seconds is not None and replica.app.pid is None and replica.app.exit_code:
+            elif self._seconds is not None and replica.app.pid is None and replica.app.exit_code:
                 self._failures.append(f"{replica.label} does not run: it exited with code {replica.app.exit_code}")
 
     def _find_bad_ends(self) -> None:
         """An app that only calls out reports failed calls by its exit code."""
-        if self._options.seconds is None:
+        if self._seconds is None:
             return
         for replica in self._replicas.all:
             if replica.unit.port is None and replica.ready and replica.app.exit_code not in ENDED_BY_US:
@@ -311,32 +287,3 @@ class Runner:
 async def _end(replica: Replica) -> None:
     await replica.drain()
     await replica.terminate()
-
-
-async def run(plan: Plan, options: RunOptions) -> int:
-    """Returns the exit code. Raises CannotStart."""
-    loop = asyncio.get_running_loop()
-    runner: Runner | None = None
-
-    def closed() -> None:
-        if runner is not None:
-            loop.call_soon_threadsafe(runner.stop)
-
-    output = Output(sys.stdout, [unit.label for unit in plan.units], _wants_colour(), closed)
-    root = logging.getLogger()
-    handler = ToOutput(output)
-    before = root.handlers[:], root.level
-    root.handlers = [handler]
-    root.setLevel(os.environ.get("MESHQ_LOG_LEVEL", "warning").upper())
-    logging.getLogger("pika").setLevel(logging.CRITICAL)
-    logging.getLogger("asyncio").setLevel(logging.WARNING)
-    try:
-        runner = Runner(plan, options, output)
-        return await runner.run()
-    finally:
-        root.handlers, root.level = before
-        await asyncio.to_thread(output.close)
-
-
-def _wants_colour() -> bool:
-    return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"

@@ -2,15 +2,23 @@
 
 import asyncio
 from collections.abc import Sequence
+from functools import reduce
+from operator import add
 from typing import Any
 
+from meshq.core import names, topology
+from meshq.core.instances import Instance, State
+from meshq.core.known_subscriptions import Known
+from meshq.core.subscriptions import Mode, declarations
+from meshq.core.topology import Topology
 from meshq.dev import checks
 from meshq.dev.output import RUNNER, Output
 from meshq.dev.plan import PlannedReplica, Scaled
 from meshq.dev.replica import Replica, Replicas
+from meshq.ports import Broker, Registry, RegistryAway
 from meshq.scaling.figures import Signals
-from meshq.settings import BadSettings
-from meshq.tasks import Tasks
+from meshq.settings import BadSettings, Settings
+from meshq.tasks import Tasks, in_time
 from meshq_sidecar.api.listening import PortTaken
 
 END_SECONDS = 25.0
@@ -18,7 +26,7 @@ END_SECONDS = 25.0
 
 
 class ReplicaScaler:
-    """Use `start`, later `close`. After `close` no replica is started, and the caller ends those that were leaving."""
+    """Call `start`, later `close`. After `close` no replica starts, and the caller must end those that were leaving."""
 
     def __init__(self, apps: Sequence[Scaled], replicas: Replicas, signals: Signals, output: Output) -> None:
         self._apps = {app.topic: app for app in apps}
@@ -115,10 +123,7 @@ class ReplicaScaler:
 
     async def _take_out(self, app: Scaled, replica: Replica) -> None:
         await replica.drain()
-        try:
-            async with asyncio.timeout(END_SECONDS):
-                await replica.terminate()
-        except TimeoutError:
+        if not await in_time(replica.terminate(), END_SECONDS):
             self._output.said(replica.label, f"still runs {END_SECONDS:g} s after SIGTERM, and is killed", wrong=True)
             await replica.kill()
         await self._replicas.remove(replica)
@@ -127,7 +132,81 @@ class ReplicaScaler:
 
 
 def victims(staying: Sequence[Replica], count: int) -> list[Replica]:
-    """The replicas with the least to finish, of these the youngest. `staying` has the oldest first. The replica whose
-    sidecar listens for all goes last."""
+    """The replicas to end: the least busy first, then the youngest. The replica with the shared ports goes last. `staying`
+    has the oldest first.
+    """
     youngest_first = reversed(staying)
-    return sorted(youngest_first, key=lambda each: (bool(each.unit.intercept), each.sidecar.in_flight))[:count]
+    return sorted(youngest_first, key=lambda each: (bool(each.unit.shared_ports), each.sidecar.in_flight))[:count]
+
+
+AGAIN_AFTER = 0.5
+"""Seconds between retries while a server is unreachable."""
+ITS_ID = "scaled-to-zero"
+"""The id of an instance that is registered for a moment, to make the topic known."""
+
+
+class Asleep:
+    """An app that may have zero replicas from the start. Its topics and queues are declared here instead of by its
+    sidecars, so that messages wait for the first replica. `settings` are those of any of its sidecars."""
+
+    def __init__(self, label: str, settings: Settings, broker: Broker, registry: Registry) -> None:
+        self.label = label
+        self.ready = False
+        self.why_not = "its queues are being made"
+        self._settings = settings
+        self._broker = broker
+        self._registry = registry
+
+    async def run(self) -> None:
+        """Returns when the app is ready, however long the servers are unreachable."""
+        wanted = queues(self._settings)
+        while True:
+            self.why_not = await self._prepare(wanted)
+            if not self.why_not:
+                self.ready = True
+                return
+            await asyncio.sleep(AGAIN_AFTER)
+
+    async def _prepare(self, wanted: Topology) -> str:
+        """Returns the reason if it failed."""
+        await self._broker.declare(wanted)
+        state = self._broker.state
+        if not state.consuming or state.fault:
+            return state.fault or "the connection to the broker is not ready"
+        try:
+            await self._make_known()
+        except RegistryAway as away:
+            return f"the registry is away: {away}"
+        return ""
+
+    async def _make_known(self) -> None:
+        """Registers the subscriptions and the version, because while a major version has no instance, selectors are
+        matched against the version that was ready last.
+        """
+        service, version = self._settings.service, self._settings.service_version
+        wanted = [each for each in self._settings.subscribe if each.mode is not Mode.BROADCAST]
+        held = [Known(version.major, each, by_app=False) for each in wanted]
+        await self._registry.subscriptions(service, held)
+        known = (await self._registry.snapshot()).services.get(service)
+        if known is not None and all(known.majors.get(major) == version for major in self._settings.majors_of_link):
+            return
+        instance = Instance(service, ITS_ID, version, self._settings.majors_of_link, State.READY)
+        generation = await self._registry.register(instance)
+        await self._registry.deregister(service, ITS_ID, generation)
+
+
+def queues(settings: Settings) -> Topology:
+    """The queues for the app's calls, messages, results and events, and the shared ones."""
+    service = settings.service
+    own = names.topic(service, settings.service_version.major)
+    topics = [names.topic(service, major) for major in settings.majors_of_link]
+    parts = [topology.shared()]
+    if settings.durable:
+        parts += [topology.results(service), topology.dead(own)]
+        parts += [topology.service(topic, settings.ordered) for topic in topics]
+    else:
+        parts += map(topology.calls, topics)
+    parts += [topology.log(event.topic) for event in settings.log_events]
+    # Only running instances get broadcasts.
+    parts += [declarations(each, own, "") for each in settings.subscribe if each.mode is not Mode.BROADCAST]
+    return reduce(add, parts)

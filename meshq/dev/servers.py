@@ -1,5 +1,4 @@
-"""The broker and the registry of a run, in this process or on the servers that mesh.yaml names, and the sidecars, which
-are always in this process."""
+"""The broker and the registry of a run, embedded or as named in mesh.yaml, and the in-process sidecars."""
 
 import os
 from collections.abc import Callable
@@ -32,7 +31,7 @@ class Servers(NamedTuple):
     make_sidecar: Callable[[PlannedReplica], Sidecar]
     """Raises meshq.settings.BadSettings, ValueError, OSError."""
     broker: Broker
-    """The runner's own connections, not open yet; so is `registry`."""
+    """`broker` and `registry` are the runner's own connections, not yet opened."""
     registry: Registry
     list_queues: ListQueues
     count_every: float
@@ -89,7 +88,7 @@ def settings_of(unit: PlannedReplica) -> Settings:
 
 
 class _LabelledBroker(EmbeddedBroker):
-    """A delivery comes in the context of its sender. This broker's consumers log under the name of their own app."""
+    """Makes consumers log under their own app's label. Deliveries would otherwise run in the sender's context."""
 
     def __init__(self, hub: EmbeddedHub, user: str, label: str) -> None:
         super().__init__(hub, user)

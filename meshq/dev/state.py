@@ -1,4 +1,4 @@
-"""`.meshq/` beside a mesh.yaml: the data of a dev mesh, and the way by which other programs find a running one."""
+"""The `.meshq/` folder beside a mesh.yaml: holds a dev mesh's data, and lets other programs find a running one."""
 
 import contextlib
 import fcntl
@@ -33,7 +33,7 @@ class Folder:
     def __init__(self, beside: Path) -> None:
         self.path = beside / FOLDER
         self.path.mkdir(exist_ok=True)
-        self.path.chmod(0o700)  # it has bodies of messages and a secret
+        self.path.chmod(0o700)  # it holds message bodies and a secret
         (self.path / ".gitignore").write_text("*\n", "utf-8")
         # The lock ends with the process, however that ends. The file may remain.
         self._lock = os.open(self.path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -55,8 +55,7 @@ class Folder:
         new.replace(self.path / FILE)
 
     def secret(self) -> str:
-        """The secret of the tokens for registrations. It is made once and kept, so that tokens outlast a run. Raises
-        OSError."""
+        """The secret that signs registration tokens, kept so that tokens outlast a run. Raises OSError."""
         file = self.path / SECRET
         if kept := read_secret(self.path):
             return kept
@@ -75,7 +74,7 @@ class Folder:
 class FoundMesh:
     running: Running | None
     hint: str
-    """A further finding for a message; "" for none."""
+    """A note about a killed dev mesh, for an error message; "" for none."""
     folder: Path | None = None
 
 
@@ -94,7 +93,7 @@ def find(start: Path) -> FoundMesh:
 
 
 def read_secret(folder: Path) -> str:
-    """ "" if there is none."""
+    """Returns "" if there is no secret."""
     with contextlib.suppress(OSError, ValueError):
         return (folder / SECRET).read_text("utf-8").strip()
     return ""

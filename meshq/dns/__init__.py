@@ -1,1 +1,1 @@
-"""Mesh DNS: addresses of services for apps that look names up."""
+"""Mesh DNS: resolves the names of services for apps. See docs/architecture.md, "Names"."""

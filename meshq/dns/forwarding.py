@@ -1,9 +1,10 @@
-"""Asks the machine's own resolvers the questions that are not about the mesh.
+"""Forwards questions outside the mesh to the machine's own resolvers.
 
-The same question is asked only once at a time, and every client that asks it meanwhile gets the same answer. So a
-resolver that sends the question back here waits only for itself, until the time is over.
+Concurrent identical questions share one upstream query. So a resolver that sends the question back here causes a
+timeout, not a loop.
 
-Each try has its own socket, and so a random source port, and a random id (RFC 5452)."""
+Each attempt has its own socket, and so a random source port, and a random id (RFC 5452).
+"""
 
 import asyncio
 import logging
@@ -26,7 +27,7 @@ from dns.rcode import Rcode
 from dns.rdatatype import AAAA, A, RdataType
 
 from meshq.ports import Clock
-from meshq.tasks import Tasks
+from meshq.tasks import Tasks, settle
 
 logger = logging.getLogger(__name__)
 
@@ -34,18 +35,18 @@ Server = tuple[str, int]
 """IP address and port."""
 
 SIZE = 1232
-"""Bytes of an answer over UDP that every network carries in one piece (DNS flag day 2020)."""
+"""The UDP payload in bytes that every network carries unfragmented (DNS Flag Day 2020)."""
 WHOLE = 4.0
 """Seconds for all tries together. Clients ask again after 5 (resolv.conf(5), RES_TIMEOUT)."""
 TRY = 1.0
-"""Seconds for a server's first try. The second round divides the rest."""
+"""Seconds for each server in the first round. The second round shares the remaining time."""
 MAX_UNDER_WAY = 256
 MAX_WAITING = 4096
-"""Waiting clients, for all questions together. Further ones get a failure at once."""
+"""The most waiting clients over all questions. Further clients fail at once."""
 
 
 class Question(NamedTuple):
-    """Equal questions have equal answers. The case of names does not count."""
+    """The cache key. Names are compared case-insensitively."""
 
     name: Name
     kind: RdataType
@@ -57,14 +58,14 @@ class Question(NamedTuple):
 MAX_ENTRIES = 4096
 MAX_BYTES = 4 * 2**20
 OVERHEAD = 400
-"""The bytes of an entry besides its message, about."""
+"""The approximate bytes of an entry besides its message."""
 MAX_KEPT = 86_400
 """Seconds."""
 
 
 class _Kept(NamedTuple):
     packet: bytes
-    """A parsed message takes ten times as much memory."""
+    """In wire format, because a parsed message takes ten times the memory."""
     at: float
     until: float
 
@@ -74,8 +75,7 @@ class _Kept(NamedTuple):
 
 
 class Cache:
-    """The resolvers' answers, for as long as they allow. The least recently used go first. Time is in seconds of a
-    monotonic clock."""
+    """An LRU cache of the resolvers' answers that honours their TTLs. Times are monotonic seconds."""
 
     def __init__(self, max_entries: int = MAX_ENTRIES, max_bytes: int = MAX_BYTES) -> None:
         self._max_entries = max_entries
@@ -146,13 +146,12 @@ async def ask(server: Server, question: Question, seconds: float) -> Message:
 
 
 async def _ask(server: Server, question: Question, *, edns: bool) -> Message:
-    """Over UDP, and over TCP if the answer does not fit. Wrong answers over UDP are ignored, so that nobody can end the
-    wait with a guess."""
+    """Asks over UDP, then over TCP if truncated. Ignores invalid UDP answers, so a forged one cannot end the wait."""
     query = dns.message.make_query(question.name, question.kind, flags=question.flags)
     if edns:
         query.use_edns(0, dns.flags.DO if question.dnssec_ok else 0, SIZE)
     family = dns.inet.af_for_address(server[0])
-    # dnspython would not connect this socket, and then the system would not report that nobody listens there.
+    # dnspython would leave the socket unconnected, and the system would then not report a closed port.
     udp = await dns.asyncbackend.get_default_backend().make_socket(family, socket.SOCK_DGRAM, destination=server)
     async with udp:
         answer, _ = await dns.asyncquery.udp_with_fallback(
@@ -162,7 +161,7 @@ async def _ask(server: Server, question: Question, *, edns: bool) -> Message:
 
 
 Done = Callable[[Message | None, str], None]
-"""Gets the answer, or None, and `kept`, `forwarded` or `failed`."""
+"""Receives the answer (None on failure) and the result: `kept`, `forwarded` or `failed`."""
 
 
 class Forwarder:
@@ -176,10 +175,6 @@ class Forwarder:
         self._count = 0
         self._first = 0
         self._tasks = Tasks()
-
-    @property
-    def under_way(self) -> int:
-        return len(self._waiting)
 
     def ask(self, question: Question, done: Done) -> None:
         """`done` is called once, perhaps before this returns."""
@@ -206,12 +201,7 @@ class Forwarder:
 
     async def _answer_to(self, question: Question) -> Message | None:
         answered: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
-
-        def done(answer: Message | None, result: str) -> None:
-            if not answered.done():
-                answered.set_result(answer)
-
-        self.ask(question, done)
+        self.ask(question, lambda answer, result: settle(answered, answer))
         return await answered
 
     async def close(self) -> None:

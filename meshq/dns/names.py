@@ -1,17 +1,16 @@
 """The mesh's names as DNS records, from a picture of the mesh.
 
     orders.mesh, v2.orders.mesh        A, AAAA: loopback, where this sidecar is; TXT: one record for each instance
-    <instance>.orders.mesh             A, AAAA: the instance's own address; TXT: of it alone
-    _http._tcp.<one of the first>      SRV: that name, at the port which reaches it here; PTR: the instances' endpoints (RFC 6763)
-    <instance>._http._tcp.<the same>   SRV: the instance's own name and port; TXT: of it alone
+    <instance>.orders.mesh             A, AAAA: the instance's own address; TXT: its own record
+    _http._tcp.<service>               SRV: that name and the local port; PTR: the instances' endpoints (RFC 6763)
+    <instance>._http._tcp.<service>    SRV: the instance's own name and port; TXT: its own record
     <address>.in-addr.arpa, .ip6.arpa  PTR: the instances with that address
 
-The name of a known service always exists, whatever its instances do, because its queue takes calls. An instance's own
-address is the one that it told the registry. It is for people, never for calls."""
+The name of a known service exists in any state of its instances, because its queue takes calls. An instance's
+own address is the one that it registered. It is for people, never for calls."""
 
-import ipaddress
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import product
 from typing import Any, NamedTuple
@@ -33,17 +32,18 @@ from dns.rdata import Rdata
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, HINFO, PTR, SOA, SRV, TXT, A, RdataType
 
-from meshq.core.instances import Instance, ServiceRecord, Snapshot, State
-from meshq.core.names import BadName, HostName, parse_host
+from meshq.core.addresses import read_address
+from meshq.core.instances import Instance, Snapshot, State
+from meshq.core.names import BadName, parse_host
 from meshq.dns.resolv import LOOPBACK, Zone
 
 TTL = 5
-"""Seconds. The sidecar knows every change of the mesh within a second or two. A resolver that kept an answer longer
-would show instances that are gone."""
+"""Seconds. The sidecar learns of every change within a second or two; a longer TTL would show instances that are gone.
+"""
 NEGATIVE_TTL = 1
 """Seconds for which a resolver may remember that a name is missing: a new service is called soon after it registers."""
 MOST_RECORDS = 200
-"""In one answer. So many TXT records take at most 50 KiB, and a message over TCP has room for 64."""
+"""Per answer. This many TXT records take at most 50 KiB, within the 64 KiB of a TCP message."""
 LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK
 
 
@@ -51,6 +51,14 @@ def only(rcode: Rcode) -> Message:
     answer = Message(id=0)
     answer.set_rcode(rcode)
     return answer
+
+
+class _Host(NamedTuple):
+    name: str
+    instances: list[Instance]
+    """Without those that are down."""
+    single: bool
+    """The name is that of one instance."""
 
 
 class Names:
@@ -61,8 +69,7 @@ class Names:
         self.zone = zone
 
     def answer(self, name: Name, kind: RdataType) -> Message | None:
-        """A message with the records and the code. None if the mesh does not know the name, so that the question is
-        forwarded."""
+        """The records and the rcode; None if the name is not the mesh's, so that the question is forwarded."""
         labels = _labels(name)
         if labels[-1] == self.zone.domain:
             if self.picture.revision < 0:
@@ -79,20 +86,25 @@ class Names:
 
     def _of_mesh(self, labels: Sequence[str], kind: RdataType) -> list[Rdata] | None:
         """None if there is no such name."""
-        match labels[:-1]:
+        if len(labels) == 1:
+            return [self._authority(self.zone.domain)] if kind == SOA else []
+        start = labels.index("_tcp") + 1 if "_tcp" in labels else 0
+        host = self._host(".".join(labels[start:]))
+        if host is None:
+            return None
+        match labels[:start]:
             case ():
-                return [self._authority(self.zone.domain)] if kind == SOA else []
-            case ("_http", "_tcp", *host):
-                return self._host(host, lambda h: self._as_service(h, kind))
-            case ("_tcp", *host):  # it exists only because names below it exist (RFC 8020)
-                return self._host(host, lambda h: [])
-            case (instance, "_http", "_tcp", *host):
-                return self._host(host, lambda h: self._as_endpoint(instance, h, kind))
-            case host:
-                return self._host(host, lambda h: self._as_host(h, kind))
+                return self._as_host(host, kind)
+            case ("_tcp",):  # it exists only because names below it exist (RFC 8020)
+                return []
+            case ("_http", "_tcp"):
+                return self._as_service(host, kind)
+            case (instance, "_http", "_tcp"):
+                return self._as_endpoint(instance, host, kind)
+        return None
 
-    def _host(self, labels: Sequence[str], records: Callable[["_Host"], list[Rdata] | None]) -> list[Rdata] | None:
-        text = ".".join((*labels, self.zone.domain))
+    def _host(self, text: str) -> _Host | None:
+        """None if there is no such host name."""
         try:
             name = parse_host(text, self.zone.domain)
         except BadName:
@@ -100,10 +112,17 @@ class Names:
         service = None if name is None else self.picture.services.get(name.service)
         if name is None or service is None:
             return None
-        there = _there(service, name)
-        return None if there is None else records(_Host(text, there, name.instance is not None))
+        instances = _not_down(service.instances)
+        if name.instance is not None:
+            named = [i for i in instances if i.id == name.instance]
+            return _Host(text, named, single=True) if named else None
+        if name.major is not None:
+            instances = [i for i in instances if name.major in i.majors]
+            if not instances and name.major not in service.majors:
+                return None
+        return _Host(text, instances, single=False)
 
-    def _as_host(self, host: "_Host", kind: RdataType) -> list[Rdata]:
+    def _as_host(self, host: _Host, kind: RdataType) -> list[Rdata]:
         if kind == TXT:
             return [_text(instance) for instance in _listed(host.instances)]
         if host.single:
@@ -111,7 +130,7 @@ class Names:
             return [_data(kind, ip) for ip in ips if kind == (AAAA if ":" in ip else A)]
         return self._loopback(kind)
 
-    def _as_service(self, host: "_Host", kind: RdataType) -> list[Rdata]:
+    def _as_service(self, host: _Host, kind: RdataType) -> list[Rdata]:
         if kind == TXT:
             return self._as_host(host, kind)
         if host.single:
@@ -123,7 +142,7 @@ class Names:
             return [_data(PTR, dns.name.from_text(f"{i.id}._http._tcp.{host.name}")) for i in _listed(served)]
         return []
 
-    def _as_endpoint(self, ident: str, host: "_Host", kind: RdataType) -> list[Rdata] | None:
+    def _as_endpoint(self, ident: str, host: _Host, kind: RdataType) -> list[Rdata] | None:
         found = next((i for i in host.instances if i.id == ident and not host.single), None)
         if found is None or http_port(found) is None:
             return None
@@ -165,7 +184,7 @@ class Names:
         return found
 
     def _answered(self, name: Name, kind: RdataType, records: Sequence[Rdata] | None, zone: str) -> Message:
-        """`records` None: there is no such name."""
+        """`records=None` means NXDOMAIN."""
         answer = only(Rcode.NXDOMAIN if records is None else Rcode.NOERROR)
         answer.flags |= dns.flags.AA
         if records is not None and kind == ANY:  # RFC 8482 section 4.2
@@ -175,7 +194,7 @@ class Names:
             answer.authority.append(dns.rrset.from_rdata(dns.name.from_text(zone), NEGATIVE_TTL, soa))
             return answer
         answer.answer.append(dns.rrset.from_rdata_list(name, TTL, records))
-        # With the addresses of the names in SRV records, nobody must ask again.
+        # Adding the addresses of the SRV targets saves the client a query.
         targets = [record.target for record in records if isinstance(record, dns.rdtypes.IN.SRV.SRV)]
         for target, each in product(targets, (A, AAAA)):
             if addresses := self._of_mesh(_labels(target), each):
@@ -183,38 +202,20 @@ class Names:
         return answer
 
     def _authority(self, zone: str) -> Rdata:
-        """Nobody transfers this zone, so the times for that only have to be valid."""
+        """The SOA record. The zone is never transferred, so its transfer timers only have to be valid."""
         serial = max(self.picture.revision, 0) & 0xFFFFFFFF
         names = dns.name.from_text(zone), dns.name.from_text(f"hostmaster.{zone}")
         return _data(SOA, *names, serial, 3600, 600, 86_400, NEGATIVE_TTL)
 
 
-class _Host(NamedTuple):
-    name: str
-    instances: list[Instance]
-    """Without those that are down."""
-    single: bool
-
-
 def _labels(name: Name) -> tuple[str, ...]:
-    """In lower case. A dot inside a label becomes a backslash and a dot, which no name of the mesh has."""
+    """The labels in lower case. A dot inside a label is escaped with a backslash, so it matches no name in the mesh."""
     return tuple(name.canonicalize().to_text(omit_final_dot=True).split("."))
 
 
 def _data(kind: RdataType, *fields: Any) -> Rdata:
     made: Rdata = dns.rdata.get_rdata_class(IN, kind)(IN, kind, *fields)
     return made
-
-
-def _there(service: ServiceRecord, name: HostName) -> list[Instance] | None:
-    """The instances behind a host name of `service`; None if there is no such name."""
-    instances = _not_down(service.instances)
-    if name.instance is not None:
-        return [i for i in instances if i.id == name.instance] or None
-    if name.major is None:
-        return instances
-    served = [i for i in instances if name.major in i.majors]
-    return served if served or name.major in service.majors else None
 
 
 def _not_down(instances: Iterable[Instance]) -> list[Instance]:
@@ -243,7 +244,7 @@ def ips_of(instance: Instance) -> list[str]:
 
 
 def http_port(instance: Instance) -> int | None:
-    """The port at which the app itself speaks HTTP; None if it was not told."""
+    """The app's own HTTP port; None if the instance did not register one."""
     host, port = _host_port(instance.endpoints.get("http", ""))
     return port if port and _ip(host) else None
 
@@ -260,10 +261,9 @@ def _host_port(endpoint: str) -> tuple[str, int | None]:
 
 
 def _ip(host: str) -> str:
-    """The address in its usual form; "" if it is not the address of one machine."""
+    """The address in canonical form; "" unless it identifies one machine."""
     try:
-        ip = ipaddress.ip_address(host)
+        ip = read_address(host)
     except ValueError:
         return ""
-    ip = getattr(ip, "ipv4_mapped", None) or ip
     return "" if ip.is_unspecified or ip.is_multicast or "%" in host else str(ip)

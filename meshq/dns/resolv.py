@@ -1,24 +1,25 @@
-"""Reads a pod's /etc/resolv.conf: the resolvers, and the cluster's names of services. Decides which of these names
-belong to the mesh."""
+"""Reads the resolvers and the cluster's DNS zone from a pod's /etc/resolv.conf, and decides which of the cluster's
+service names belong to the mesh.
+"""
 
-import ipaddress
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from meshq.core.addresses import read_address
 from meshq.core.hosts import is_address
 from meshq.core.instances import Snapshot
 
 MOST_SERVERS = 3
-"""glibc reads only so many nameservers (resolv.conf(5), MAXNS), so the app has never asked a later one."""
+"""glibc reads only this many nameservers (resolv.conf(5), MAXNS), so the app would never ask a later one."""
 CLUSTER_DOMAIN = "cluster.local"
-"""The domain in kubeadm's and the managed clusters."""
+"""The default of kubeadm and of the managed clusters."""
 DNS_PORT = 53
 LOOPBACK = ("127.0.0.1", "::1")
 
 
 class ResolvConf(NamedTuple):
     servers: tuple[str, ...] = ()
-    """IP addresses; those of IPv6 may have an `%interface`."""
+    """IP addresses; an IPv6 address may end in `%interface`."""
     search: tuple[str, ...] = ()
 
 
@@ -36,19 +37,19 @@ class Zone(NamedTuple):
     """The port at which an app on this machine reaches the mesh by Host."""
     v6: bool
     cluster: ClusterZone | None = None
-    """The cluster whose names of services are answered too (MESHQ_DNS_CAPTURE); None for none."""
+    """The cluster whose service names are answered too (MESHQ_DNS_CAPTURE), if any."""
     spared: frozenset[str] = frozenset()
     """Names of services that are never captured: those of the broker and the registry."""
 
     def captured(self, name: str, picture: Snapshot) -> str | None:
-        """The service of the mesh that the cluster would mean by this host name (lower case); None if there is none, or
-        if capture is off. Before the first picture it is None, because the broker and the registry are looked up by
-        such names."""
+        """The mesh service that this cluster host name (lower case) refers to; None if there is none or capture is off.
+        Also None before the first picture, because the broker and the registry are looked up by such names.
+        """
         service = None if self.cluster is None else service_of(name, self.cluster)
         if service is None or service in self.spared:
             return None
         found = picture.services.get(service)
-        return service if found is not None and found.majors else None  # others can be looked up but not called
+        return service if found is not None and found.majors else None  # without majors it cannot be called
 
 
 def read_resolv_conf(text: str) -> ResolvConf:
@@ -84,8 +85,9 @@ def cluster_of(search: Iterable[str]) -> ClusterZone:
 
 
 def service_of(name: str, cluster: ClusterZone) -> str | None:
-    """The service that the cluster would mean by `name` (lower case, no dot at its end): `orders`, `orders.shop`,
-    `orders.shop.svc`, `orders.shop.svc.cluster.local`. None for other names."""
+    """The service that `name` (lower case, no trailing dot) refers to in the cluster: `orders`, `orders.shop`,
+    `orders.shop.svc` or `orders.shop.svc.cluster.local`. None for other names.
+    """
     service, dot, rest = name.partition(".")
     if not rest:
         return None if dot else service or None
@@ -93,7 +95,7 @@ def service_of(name: str, cluster: ClusterZone) -> str | None:
     if end not in ("", "svc", f"svc.{cluster.domain}"):
         return None
     if cluster.namespace is None:
-        return service if end else None  # orders.shop may be a host of the Internet
+        return service if end else None  # orders.shop may be an Internet host
     return service if namespace == cluster.namespace else None
 
 
@@ -103,6 +105,5 @@ def full_name(service: str, cluster: ClusterZone) -> str | None:
 
 
 def _is_ours(server: str) -> bool:
-    address = ipaddress.ip_address(server)
-    address = getattr(address, "ipv4_mapped", None) or address
+    address = read_address(server)
     return str(address) in LOOPBACK or address.is_unspecified

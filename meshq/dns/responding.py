@@ -1,10 +1,10 @@
-"""Makes an answer from a query, the same over UDP and TCP. Questions about the mesh are answered from the picture, the
-others are forwarded.
+"""Turns a query into an answer, for UDP and TCP alike. Questions about the mesh are answered from the picture, others
+are forwarded. Nothing here waits or raises.
 
-An answer about the mesh depends only on the query's bytes and the picture. So packed answers are kept by the bytes of
-their query until the picture changes. The resolvers' answers are kept for a second, because TTLs are whole seconds.
-EDNS options change nothing here, so they are removed from a query: a client that sends a new cookie each time finds the
-answers to others. Nothing here waits or raises."""
+An answer about the mesh depends only on the query's bytes and the picture, so it is cached by those bytes until the
+picture changes. Forwarded answers are cached for one second, because TTLs are whole seconds. EDNS options are stripped
+from queries: they change nothing here, and a client with a new cookie each time would always miss the cache.
+"""
 
 import math
 from collections.abc import Callable
@@ -30,14 +30,15 @@ HEADER = 12
 OPCODE = 0x78
 """Mask for the third byte."""
 SIZE = 4096
-"""Bytes of a UDP message, in both directions. The loopback device carries 64 KiB in one piece, while a network splits
-messages from about 1,232 bytes on."""
+"""The largest UDP message in bytes, in both directions. Loopback carries 64 KiB unfragmented, unlike a network, which
+may fragment above 1,232 bytes.
+"""
 SIZE_WITHOUT_EDNS = 512
 MAX_STREAM = 65_535
 """Bytes of a message over TCP, whose length has 16 bits (RFC 1035 section 4.2.2)."""
 MAX_PACKED = 4096
 MAX_PACKED_BYTES = 4 * 2**20
-"""Limits of the packed answers. When one is reached, all are dropped; to pack one again takes 0.3 ms."""
+"""Limits of the answer cache, which is cleared when one is reached. Packing an answer again takes 0.3 ms."""
 
 
 class _Packed(NamedTuple):
@@ -49,7 +50,7 @@ class _Packed(NamedTuple):
 
 
 class Responder:
-    """`picture` gives the latest picture: the same object until there is another."""
+    """`picture` returns the latest picture, which must be the same object until it changes."""
 
     def __init__(
         self,
@@ -69,8 +70,9 @@ class Responder:
         self._counts = counts
 
     def answer(self, packet: bytes, reply: Reply, *, stream: bool = False) -> bool:
-        """Reply once, now or later. Returns False if there will be no reply. `stream`: over TCP, where an answer may be
-        long."""
+        """Calls `reply` once, now or later, or returns False and never does. `stream` means TCP, which allows long
+        answers.
+        """
         if self._picture() is not self._names.picture:
             self._names = Names(self._names.zone, self._picture())
             self._forget()
@@ -79,7 +81,7 @@ class Responder:
             self._counts[kept.result] += 1
             reply(packet[:2] + kept.answer)
             return True
-        if len(packet) < HEADER or packet[2] & 0x80:  # answers to answers could go on for ever
+        if len(packet) < HEADER or packet[2] & 0x80:  # answering a response could start a loop
             self._counts["dropped"] += 1
             return False
         try:
@@ -104,7 +106,7 @@ class Responder:
         return True
 
     def _decided(self, query: Message) -> tuple[Message | None, str]:
-        """The answer and its name in the metrics. None: ask the resolvers."""
+        """The answer and its result label for the metrics. The answer is None if the query must be forwarded."""
         question = query.question[0]
         if query.edns > 0:
             return only(Rcode.BADVERS), "refused"
@@ -159,8 +161,9 @@ def _wants_dnssec(query: Message) -> bool:
 
 
 def _to_wire(found: Message, query: Message, stream: bool) -> bytes:
-    """`found` for the client that sent `query`: with the question as the client spelled it, with EDNS only if the
-    client has it, and no longer than the client can take."""
+    """Packs `found` for the client that sent `query`: with the question as the client spelled it, with EDNS only if the
+    client used it, and truncated to the client's limit.
+    """
     answer = dns.message.make_response(query, recursion_available=True, our_payload=SIZE)
     answer.flags |= query.flags & dns.flags.CD | found.flags & dns.flags.AA
     if _wants_dnssec(query):

@@ -1,8 +1,8 @@
 """The server of mesh DNS, over UDP and TCP. responding.py makes the answers, names.py knows the mesh's names,
-forwarding.py asks for the others.
+forwarding.py resolves the others.
 
-These modules are loaded with the first question: dnspython takes a tenth of the sidecar's start, and many sidecars are
-never asked."""
+These modules are loaded with the first question: dnspython would take a tenth of the sidecar's start-up time, and many
+sidecars are never asked."""
 
 import asyncio
 import logging
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 MAX_QUERY = 4096
-"""Bytes of a query. Longer ones are not read."""
+"""The longest query in bytes. A longer one is cut off (UDP) or closes the connection (TCP)."""
 MAX_UNANSWERED = 32
-"""Queries of one client over TCP that may wait for their answers. The server reads no more of them until then."""
+"""The most pending queries per TCP client. At this limit the server stops reading from the client."""
 IDLE = 10.0
 """Seconds for a client over TCP to read its answers and to send the next query (RFC 7766 section 6.2.3)."""
 
@@ -35,9 +35,9 @@ RESULTS = ("mesh", "nodata", "unknown", "early", "kept", "forwarded", "failed", 
 """The results of queries, for the metrics: `early` before the first picture; `kept` and `forwarded` from the resolvers;
 `failed` if none of them answered."""
 MAX_STREAMS = 64
-"""Clients over TCP at once. The server disconnects further ones."""
+"""The most concurrent TCP clients. The server disconnects further ones."""
 OTHER_PORTS = 5
-"""How often the system is asked for another port, if others get the datagrams of the one that it gave."""
+"""Retries with port 0, for when the TCP port that the system picked is taken for UDP."""
 RESOLV_CONF = Path("/etc/resolv.conf")
 
 
@@ -51,8 +51,9 @@ def system_resolv_conf(path: Path = RESOLV_CONF) -> ResolvConf:
 
 
 class DnsServer:
-    """meshq.ports.NameServer. `picture` gives the latest picture: the same object until there is another. `resolvers`:
-    address and port of the resolvers for other names."""
+    """Implements meshq.ports.NameServer. `picture` returns the latest picture, which must be the same object until it
+    changes. `resolvers` are the (address, port) pairs to forward other names to.
+    """
 
     def __init__(
         self, zone: Zone, picture: Callable[[], Snapshot], resolvers: Sequence[tuple[str, int]], clock: Clock
@@ -84,7 +85,7 @@ class DnsServer:
 
     async def listen(self, host: str, port: int) -> int:
         for _ in range(0 if port else OTHER_PORTS):
-            with suppress(OSError):  # the system gave a port whose datagrams somebody else gets
+            with suppress(OSError):  # the port that the system picked is taken for UDP
                 return await self._listen(host, port)
         return await self._listen(host, port)
 
@@ -123,7 +124,7 @@ class DnsServer:
             writer.transport.abort()
 
     async def _converse(self, reader: StreamReader, writer: StreamWriter) -> None:
-        """Answer one client, whose messages begin with their length (RFC 7766). Answers may overtake each other."""
+        """Serves one TCP client. Messages are length-prefixed and answers may come out of order (RFC 7766)."""
         room = asyncio.Semaphore(MAX_UNANSWERED)
 
         def reply(answer: bytes) -> None:
@@ -142,14 +143,14 @@ class DnsServer:
                     query = await reader.readexactly(size)
                 if not self.responder.answer(query, reply, stream=True):
                     room.release()
-        except EOFError:  # a client that sends no more still gets its answers
+        except EOFError:  # a client that has half-closed still gets its answers
             with suppress(TimeoutError):
                 async with asyncio.timeout(IDLE):
                     for _ in range(MAX_UNANSWERED - 1):
                         await room.acquire()
             writer.close()
         except OSError as gone:
-            logger.debug("a DNS client over TCP is disconnected: %s", gone or "it was idle")
+            logger.debug("a DNS client over TCP is disconnected: %s", str(gone) or "it was idle")
         finally:
             self._streams.discard(writer)
             if not writer.is_closing():

@@ -1,4 +1,4 @@
-"""`meshq gateway`: requests from outside the mesh, which wait in the queue of their service."""
+"""`meshq gateway`: passes requests from outside the mesh to the queues of its services."""
 
 SERVICE = "gateway"
-"""The name under which gateways call, unless MESHQ_SERVICE gives another."""
+"""The gateway's service name, unless MESHQ_SERVICE overrides it."""

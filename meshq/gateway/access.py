@@ -1,9 +1,10 @@
-"""Who may use a rule: by address, by a key, and how often. Each refusal names the rule that refuses."""
+"""Access control for rules: by address, key, token and rate. Each refusal names the rule behind it."""
 
 import re
 from base64 import b64decode
 from binascii import Error as NotBase64
 from collections.abc import Callable, Mapping
+from functools import partial
 from hashlib import sha256
 from hmac import compare_digest
 from pathlib import Path
@@ -12,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from meshq.core.addresses import client_of
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, controls, header, problem
-from meshq.gateway.config import AccessRules, TokenRules
+from meshq.gateway.config import AccessRules
 from meshq.gateway.forwarding import within
 from meshq.gateway.rates import ClientRate, SharedRates
 
 if TYPE_CHECKING:
-    from meshq.gateway.tokens import Issuers, TokenCheck
+    from meshq.gateway.tokens import IssuerKeys
 
 _SHOWN = frozenset({b"authorization", b"x-api-key"})
 _LINE = re.compile(r"([A-Za-z0-9._@-]{1,100}):[ \t]*(\S+)", re.ASCII)
@@ -25,7 +26,7 @@ _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 
 
 class Clients:
-    """Clients by their keys. A client shows its key as a password (Basic), as a bearer token, or in `X-API-Key`."""
+    """Identifies clients by key, presented as a Basic password, as a bearer token, or in `X-API-Key`."""
 
     def __init__(self, keys: Mapping[str, bytes]) -> None:
         """`keys`: name -> SHA-256 of the key."""
@@ -46,8 +47,9 @@ class Clients:
 
 
 def read_clients(file: Path) -> Clients:
-    """A line for each client: `name: key`, or `name: sha256:<digest of the key>`. Raises OSError or ValueError, whose text
-    has no key in it."""
+    """Reads one client per line: `name: key` or `name: sha256:<digest of the key>`. Raises OSError or ValueError; the
+    message never contains a key.
+    """
     keys: dict[str, bytes] = {}
     for number, line in enumerate(file.read_text("utf-8").splitlines(), 1):
         if not line.strip() or line.startswith("#"):
@@ -64,9 +66,10 @@ def read_clients(file: Path) -> Clients:
 
 
 class AccessGuard:
-    """`place` is where the rule stands in the file, and `name` is for refusals. `clock` returns seconds. `claimed`: lower-case names of
-    headers that the gateway fills, here or on other routes to the same apps. `shared` None: this gateway counts alone. Raises OSError,
-    ValueError."""
+    """Enforces one `access` section. `place` is its location in the file, and `name` appears in refusals. `clock`
+    returns seconds. `claimed` holds the lower-case names of headers that the gateway sets, here or on other routes to
+    the same apps. Without `shared`, rates are counted on this gateway only. Raises OSError, ValueError.
+    """
 
     def __init__(
         self,
@@ -74,7 +77,7 @@ class AccessGuard:
         place: str,
         folder: Path,
         clock: Callable[[], float],
-        tokens: "TokenCheck | None" = None,
+        keys: "IssuerKeys | None" = None,
         claimed: frozenset[bytes] = frozenset(),
         name: str = "",
         shared: SharedRates | None = None,
@@ -83,39 +86,40 @@ class AccessGuard:
         self._clock = clock
         self._near = within(access.networks) if access.networks else None
         self._clients = None if access.clients is None else read_clients(folder / access.clients)
-        self._tokens = tokens
+        self._check_token = None if keys is None or access.tokens is None else partial(keys.check, rules=access.tokens)
         self._claims = {} if access.tokens is None else access.tokens.claims
         self._told = claimed.union(name.lower().encode() for name in self._claims.values())
-        if self._clients is not None or tokens is not None:
+        if self._clients is not None or keys is not None:
             self._told |= {b"x-forwarded-user"}
         self._counted = "sub" if access.rate is None else access.rate.claim
         self._rate = self._address_rate = self._answers_rate = None
         self.mark = ""
-        """By which URLs of answers name this guard, if it limits how often an address may ask there."""
+        """Identifies this guard in answer URLs, if it has an address rate."""
         if access.rate is not None:
             self._rate = ClientRate(access.rate, place, f"access.rate of {name}", shared)
         if access.address_rate is not None:
             limit = f"access.addressRate of {name}"
             self._address_rate = ClientRate(access.address_rate, place, limit, shared)
-            # Apart from the other, or who tries keys for an answer could keep others at the address from sending.
+            # A separate limit, so that a client guessing keys for an answer cannot block requests from its address.
             self._answers_rate = ClientRate(access.address_rate, f"{place} answers", limit, shared)
             self.mark = sha256(place.encode()).hexdigest()[:8]
         issuer = access.tokens and (access.tokens.issuer, access.tokens.audiences)
         self.asks = f"{access.clients} {issuer}" if access.clients or issuer else ""
-        """Who says who the client is; "" if nobody is asked."""
+        """Identifies the authority that authenticates clients (clients file, token issuer); "" if there is none."""
 
     def owner(self, headers: Headers) -> str | HttpResponse:
-        """The client as only it can show itself, "" if it need not do so; or the refusal."""
+        """The client's authenticated identity, "" if none is required, or the refusal."""
         known = self._identify(headers, "sub") if self.asks else ("", headers)
         return known if isinstance(known, HttpResponse) else f"{known[0]} {self.asks}".strip()
 
     def has_tried(self, client: str, *, again: bool = False) -> HttpResponse | None:
-        """The refusal, if this address has asked for answers of others as often as it may send requests. `client`: as of client_of.
-        `again`: it has asked for one more."""
+        """The refusal if this address has asked for other clients' answers too often. `client` comes from `client_of`.
+        `again` counts one more attempt.
+        """
         return None if self._answers_rate is None else self._answers_rate.refusal(client, self._clock(), takes=again)
 
     def admit(self, headers: Headers, address: str) -> Headers | HttpResponse:
-        """The fields for the app, which learns the client's name and not its key; or the refusal."""
+        """The headers for the app, with the client's name in place of its key, or the refusal."""
         if self._near is not None and not self._near(address):
             return Problem(Code.DENIED, f"access.networks of {self._name} does not name {address}").as_response()
         if self._told:
@@ -125,7 +129,7 @@ class AccessGuard:
             refusal = self._address_rate.refusal(client, self._clock())
             if refusal is not None:
                 return refusal
-        if self._clients is not None or self._tokens is not None:
+        if self._clients is not None or self._check_token is not None:
             known = self._identify(headers, self._counted)
             if isinstance(known, HttpResponse):
                 return known
@@ -134,17 +138,17 @@ class AccessGuard:
         return headers if refusal is None else refusal
 
     def _identify(self, headers: Headers, claim: str) -> tuple[str, Headers] | HttpResponse:
-        """The client and the fields for the app. `claim`: by which a token tells clients apart."""
+        """The client and the headers for the app, or the refusal. `claim` identifies the client in a token."""
         if self._clients is not None and (name := self._clients.name(headers)) is not None:
             headers = [field for field in headers if field[0].lower() not in _SHOWN]
             return f"client {name}", [*headers, (b"X-Forwarded-User", name.encode())]
         wanted = []
-        if self._tokens is not None:
+        if self._check_token is not None:
             shown = header(headers, b"authorization") or b""
             scheme, _, token = shown.partition(b" ")
-            found = self._tokens.check(token.strip()) if scheme.lower() == b"bearer" else "there is none"
+            found = self._check_token(token.strip()) if scheme.lower() == b"bearer" else "there is none"
             if not isinstance(found, str):
-                # If there are several, the app could read one that was not checked.
+                # Drop any other Authorization header: the app could read one that was not checked.
                 headers = [field for field in headers if field[0].lower() != b"authorization" or field[1] == shown]
                 claim = claim if claim in found else "sub"
                 return f"token {claim} {found.get(claim)}", headers + self._claimed(found)
@@ -154,18 +158,18 @@ class AccessGuard:
                 f"access.clients of {self._name} wants a key, as a password, as a bearer token or in X-API-Key"
             )
         response = problem(401, "Unauthorized", "; or ".join(wanted), Code.DENIED)
-        if self._tokens is not None:
+        if self._check_token is not None:
             response.headers.append((b"WWW-Authenticate", b"Bearer"))
         if self._clients is not None:
             response.headers.append((b"WWW-Authenticate", b'Basic realm="gateway", charset="UTF-8"'))
         return response
 
     def _claimed(self, claims: Mapping[str, Any]) -> Headers:
-        """Claims as fields. One that no field can hold is left out."""
+        """The claims as headers. Skips a claim that is missing or has control characters."""
         told = []
         for claim, name in self._claims.items():
             value = claims.get(claim)
-            if isinstance(value, list):  # an item with a comma would be two for the app
+            if isinstance(value, list):  # the app would read an item with a comma as two
                 value = ",".join(each for each in map(str, value) if "," not in each)
             text = str(value)
             if value is not None and not controls(text.encode()):
@@ -174,36 +178,39 @@ class AccessGuard:
 
 
 class AccessGuards:
-    """Makes guards. What it knows of issuers' keys stays while the file changes. `clock` returns seconds. `shared` None: this gateway
-    counts the requests of clients alone."""
+    """Makes guards, and keeps the issuers' keys across reloads of the file. `clock` returns seconds. Without `shared`,
+    rates are counted on this gateway only.
+    """
 
     def __init__(self, clock: Callable[[], float], shared: SharedRates | None = None) -> None:
         self._clock = clock
         self._shared = shared
-        self._issuers: Issuers | None = None
+        self._issuers: dict[tuple[str, Path], IssuerKeys] = {}
 
     def make(
         self, access: AccessRules, place: str, folder: Path, claimed: frozenset[bytes] = frozenset(), name: str = ""
     ) -> AccessGuard | None:
-        """None: everybody may come, with any header. `folder` is that of the file. Raises OSError, ValueError."""
+        """None if there is nothing to enforce. `folder` holds the gateway's file. Raises OSError, ValueError."""
         if access == AccessRules() and not claimed:
             return None
-        tokens = None if access.tokens is None else self._token_check(access.tokens, folder)
-        return AccessGuard(access, place, folder, self._clock, tokens, claimed, name, self._shared)
+        keys = None if access.tokens is None else self._keys(access.tokens.jwks, folder)
+        return AccessGuard(access, place, folder, self._clock, keys, claimed, name, self._shared)
 
-    def _token_check(self, rules: TokenRules, folder: Path) -> "TokenCheck":
+    def _keys(self, source: str, folder: Path) -> "IssuerKeys":
+        """Raises OSError or ValueError for a file. A URL that does not answer is tried again later."""
         try:
-            from meshq.gateway.tokens import Issuers, TokenCheck  # an extra, which few need
+            from meshq.gateway.tokens import IssuerKeys  # an optional extra
         except ImportError as missing:
             raise ValueError(f"tokens need {missing.name}: pip install 'meshq[gateway]'") from missing
-        self._issuers = self._issuers or Issuers(self._clock)
-        return TokenCheck(rules, self._issuers.keys(rules.jwks, folder))
+        keys = self._issuers.get((source, folder)) or IssuerKeys(source, folder, self._clock)
+        if not keys.published:
+            keys.read()
+        elif (source, folder) not in self._issuers:
+            keys.renew()
+        self._issuers[source, folder] = keys
+        return keys
 
     @property
-    def due(self) -> bool:
-        return self._issuers is not None and self._issuers.due
-
-    def renew(self) -> None:
-        """Read the keys of issuers that are due. May take seconds."""
-        if self._issuers is not None:
-            self._issuers.renew()
+    def due(self) -> "list[IssuerKeys]":
+        """The issuers' keys that need to be renewed."""
+        return [keys for keys in list(self._issuers.values()) if keys.due]  # a thread may `make` meanwhile

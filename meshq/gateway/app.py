@@ -1,5 +1,6 @@
-"""Puts a gateway together: a sidecar without an app, whose ports are those of the file. So a gateway is an instance of a
-service like any other, with the same health, metrics, traces, rights and drain, and its calls count for scaling."""
+"""Assembles a gateway: a sidecar without an app that listens on the ports in the file. A gateway is thus an ordinary
+service instance, with the same health, metrics, traces, rights and drain, and its calls count for scaling.
+"""
 
 import asyncio
 import logging
@@ -17,7 +18,7 @@ from meshq.adapters.http.client import Client
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import Crowd, Guest, Server
 from meshq.adapters.http.server import Limits as HttpLimits
-from meshq.adapters.tls import ServerFiles, load_server_files, stamp
+from meshq.adapters.tls import ServerFiles, load_server_files, server_context, stamp
 from meshq.core.addresses import client_of
 from meshq.core.findings import is_late, some
 from meshq.core.instances import State
@@ -35,8 +36,7 @@ from meshq.gateway.matching import ByHost
 from meshq.gateway.rates import SharedRates
 from meshq.gateway.rules import prepare
 from meshq.ports import Broker, Clock, HttpHandler, HttpServer, Registry, Spans, Store
-from meshq.settings import Settings
-from meshq.settings.yaml_file import BadFile, FileFault
+from meshq.settings import BadSettings, SettingFault, Settings
 from meshq.tasks import Tasks
 from meshq_sidecar.api.listening import PortTaken, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import Admin
@@ -50,22 +50,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOOK = 1.0
-"""Seconds between two looks whether the file, or one that it names, has changed."""
+"""Seconds between checks for changes to the file and to the files that it names."""
 LAST_ANSWERS = 30.0
-"""Seconds for the requests of a port that the file no longer names."""
+"""Seconds that requests get to finish on a port that was removed from the file."""
 
 UNUSED = 2.0
-"""Seconds for which a gateway that ends keeps the connections that clients do not use."""
+"""Seconds that idle connections stay open when a port closes."""
 MOST_SAID = 1000
-"""Characters of faults that the mesh is told."""
+"""The longest fault text reported to the mesh, in characters."""
 
 Greet = Callable[[int, Peer], HttpHandler]
 Secure = dict[int, ssl.SSLContext]
-"""Port -> what chooses the certificate of a listener."""
+"""Port -> the TLS context that picks a listener's certificate by SNI."""
 
 
 class Place(NamedTuple):
-    """A port, and what clients speak there before HTTP."""
+    """A port and its protocols."""
 
     port: int
     secure: bool
@@ -74,7 +74,7 @@ class Place(NamedTuple):
 
 
 class Life(NamedTuple):
-    """Of the certificate of a listener."""
+    """The validity period of a listener's certificate."""
 
     where: str
     begin: datetime
@@ -82,21 +82,22 @@ class Life(NamedTuple):
 
 
 class Listeners:
-    """The ports of the file, on `addresses`: the meshq_sidecar.api.listening.SidecarPorts of a gateway. `greet` returns the
-    handler of a new connection to a port."""
+    """Listens on the file's ports at `addresses`; implements meshq_sidecar.api.listening.SidecarPorts. `greet` returns
+    the handler for a new connection to a port.
+    """
 
     without_names = "a gateway answers no names"
 
     def __init__(
         self, addresses: Sequence[str], sources: Sources, limits: HttpLimits, memory: int, greet: Greet
     ) -> None:
-        """`memory`: bytes for bodies. Raises BadFile."""
+        """`memory`: bytes for bodies. Raises BadSettings."""
         self._addresses = addresses
         self._wanted = _ports(sources)
         self._trusts = within(sources.config.trusted_proxies)
         self._certificates = certificates(sources)
         self._limits = limits
-        # Half is for requests that wait (edge.py), a quarter for what is being read, a quarter for answers.
+        # Half is for waiting requests (edge.py), a quarter for requests being read, a quarter for answers.
         self._bodies, self._unread = Memory(memory * 3 // 4), Unread(memory // 4)
         self._crowd = Crowd()
         self._greet = greet
@@ -110,7 +111,7 @@ class Listeners:
         self._tasks = Tasks()
 
     async def open(self, settings: Settings, outbound: Outbound, admin: Admin) -> None:
-        """Objects of Kubernetes belong to many people, so a wrong port in one of them does not raise PortTaken."""
+        """Raises PortTaken, except for ports from Kubernetes: one team's wrong port must not stop everybody."""
         try:
             await listen_for_admin(
                 self._admin_server, settings.admin_port, admin
@@ -124,10 +125,10 @@ class Listeners:
             raise
 
     async def change(self, sources: Sources, loaded: Secure) -> None:
-        """Connections to ports that stay are not touched."""
+        """Leaves the connections to unchanged ports open."""
         async with self._changing:
             self._wanted, self._trusts = _ports(sources), within(sources.config.trusted_proxies)
-            self._certificates |= loaded  # a port that is being closed needs its own until then
+            self._certificates |= loaded  # merge: a closing port still needs its certificate
             if not self._started:
                 return
             for place in self._open.keys() - self._wanted:
@@ -137,7 +138,7 @@ class Listeners:
             await self._listen()
 
     async def try_again(self) -> None:
-        """Open the ports that were taken before."""
+        """Retries the ports that could not be opened."""
         async with self._changing:
             if self._started and self.closed:
                 await self._listen()
@@ -167,13 +168,13 @@ class Listeners:
             raise
 
     def _meet(self, place: Place, transport: asyncio.Transport, source: str | None) -> Guest:
-        """`source` is the client's address, by the word of whoever connected."""
+        """`source` is the client address from the PROXY protocol. It counts only if the peer is trusted."""
         peer = transport.get_extra_info("peername")  # None: the client has reset the connection already
         address = "" if peer is None else str(peer[0]).partition("%")[0]
         trusted = self._trusts(address)
         if source is not None and trusted:
             address = source
-        # A load balancer has many clients, and may have as many connections as it wants.
+        # A load balancer has many clients, so the per-client connection limit does not apply to it.
         client = "" if source is None and trusted else client_of(address)
         tls = transport.get_extra_info("ssl_object")
         shown = () if tls is None else (_certificate(tls), tls.named)
@@ -193,11 +194,11 @@ class _Handshake(ssl.SSLObject):
     """The server's end of a TLS connection."""
 
     named = ""
-    """The host that the client named, in lower case."""
+    """The SNI host, in lower case."""
 
 
 def _certificate(tls: ssl.SSLObject) -> bytes:
-    """The client's, as the value of a header field (RFC 9440)."""
+    """The client's certificate as a `Client-Cert` value (RFC 9440)."""
     shown = tls.getpeercert(binary_form=True)
     return b"" if shown is None else b":%b:" % b64encode(shown)
 
@@ -210,7 +211,7 @@ def _ports(sources: Sources) -> set[Place]:
 
 
 def certificates(sources: Sources) -> Secure:
-    """Raises BadFile."""
+    """Raises BadSettings."""
     found: dict[int, dict[str, ssl.SSLContext]] = {}
     faults = []
     for index, listener in enumerate(sources.config.listeners):
@@ -219,19 +220,19 @@ def certificates(sources: Sources) -> Secure:
             try:
                 found.setdefault(listener.port, {})[listener.hostname] = load_server_files(files).context
             except OSError as error:
-                faults.append(FileFault(f"listeners[{index}].tls", str(error)))
+                faults.append(SettingFault(f"listeners[{index}].tls", str(error)))
     if faults:
-        raise BadFile(faults)
+        raise BadSettings(faults)
     newer = {listener.port for listener in sources.config.listeners if listener.takes_http2}
     return {port: _by_host(contexts, port in newer) for port, contexts in found.items()}
 
 
 def lives(sources: Sources) -> list[Life]:
-    """Of the certificates of all listeners, the first to end first."""
+    """The validity periods of all listeners' certificates, earliest expiry first."""
     secure = [(each, each.tls.cert) for each in sources.config.listeners if each.tls is not None]
     if not secure:
         return []
-    from meshq.kube.certificates import life  # its library takes memory that only these gateways need
+    from meshq.kube.certificates import life  # lazy: only TLS gateways should pay for its memory
 
     found = []
     for listener, cert in secure:
@@ -242,7 +243,7 @@ def lives(sources: Sources) -> list[Life]:
 
 
 def _by_host(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLContext:
-    """Chooses one of them in each handshake, by the host that the client names. `http2`: clients may choose that too."""
+    """A context that picks one of `contexts` by SNI in each handshake. With `http2` it also offers h2 by ALPN."""
     hosts = ByHost(contexts)
 
     def choose(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
@@ -254,20 +255,19 @@ def _by_host(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLCont
         connection.context = found
         return None
 
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.minimum_version = ssl.TLSVersion.TLSv1_2
+    made = server_context()
     for context in (made, *contexts.values()):
         context.set_alpn_protocols(["h2", "http/1.1"] if http2 else ["http/1.1"])
     made.sslobject_class = _Handshake
     made.sni_callback = choose
-    # OpenSSL takes the authorities of the chosen context, but whether a client needs a certificate it has read from this one.
-    # All listeners of a port agree on that.
+    # OpenSSL takes the CAs from the chosen context, but the verify mode from this one. All listeners of a port have the
+    # same mode.
     made.verify_mode = next(iter(contexts.values())).verify_mode
     return made
 
 
 def _is_pair(cert: Path, key: Path) -> bool:
-    """A meshq.gateway.kube.follow.Fits."""
+    """Implements meshq.gateway.kube.follow.Fits."""
     try:
         load_server_files(ServerFiles(cert, key))
     except OSError:
@@ -281,7 +281,7 @@ def _connect(url: Url) -> Client:
 
 
 class Gateway:
-    """One replica. `settings` are a sidecar's, without an app; `addresses` are those to listen on. Raises BadFile."""
+    """One replica. `settings` are a sidecar's, without an app; `addresses` are those to listen on. Raises BadSettings."""
 
     def __init__(
         self,
@@ -296,7 +296,7 @@ class Gateway:
         spans: Spans | None = None,
         account: "ServiceAccount | None" = None,
     ) -> None:
-        """`account` is for a file whose routes come from Kubernetes."""
+        """`account` is needed if the routes come from Kubernetes."""
         self._sources = sources
         # Now, and not when `_follow` begins: the file may change during the start, which takes seconds.
         self._seen = _stamps(sources.files)
@@ -350,7 +350,7 @@ class Gateway:
             from meshq.adapters.kubernetes import Kubernetes  # takes seconds, and more memory than everything else
 
             self._cluster = Kubernetes(self._account)
-            self._follower = Follower(self._cluster, self._clock, self._sources, self._try, _is_pair)
+            self._follower = Follower(self._cluster, self._clock, self._sources, self._change, _is_pair)
             try:
                 await self._follower.read()
             except ClusterFault:
@@ -375,23 +375,17 @@ class Gateway:
         await self._later.close()
 
     async def _change(self, sources: Sources) -> None:
-        """Work that takes long is done in a thread. Raises BadFile."""
+        """Applies a new configuration, with the slow parts in a thread. Raises BadSettings."""
         loaded = await asyncio.to_thread(certificates, sources)
         self._edge.rules = await asyncio.to_thread(prepare, sources, self._guards)
         self._lives = await asyncio.to_thread(lives, sources)
         self._allow(sources)
         await self._listeners.change(sources, loaded)
 
-    async def _try(self, sources: Sources) -> str:
-        """A meshq.gateway.kube.follow.Use."""
-        try:
-            await self._change(sources)
-        except BadFile as fault:
-            return str(fault)
-        return ""
-
     def _mesh(self) -> ReplicaState:
-        """The first of the gateways that are ready writes. If this one is not in the picture, that is no true picture."""
+        """The ready gateway with the lowest id writes statuses. One that is missing from its own picture never does,
+        because that picture is wrong.
+        """
         services, settings = self.sidecar.pictures.picture.services, self._settings
         own = services.get(settings.service)
         ready = () if own is None else [each.id for each in own.instances if each.state is State.READY]
@@ -399,13 +393,13 @@ class Gateway:
         return ReplicaState(frozenset(services), self._listeners.closed, writes)
 
     def _late(self) -> str:
-        """Which certificates should have been renewed; "" for none."""
+        """A warning about the certificates that are overdue for renewal; "" for none."""
         now = datetime.fromtimestamp(self._clock.mesh_ms() / 1000, UTC)
         late = [f"{where} (until {end:%Y-%m-%d})" for where, begin, end in self._lives if is_late(begin, end, now)]
         return f"renew the certificates of {some(late)}" if late else ""
 
     def _tell(self, *given: str) -> None:
-        """The mesh what is wrong here, for `meshq check` and the dashboard."""
+        """Reports this gateway's faults to the mesh, for `meshq check` and the dashboard."""
         faults, pictures = [*given, *self._listeners.closed.values()], self.sidecar.pictures
         if pictures.pictured and (unknown := self._edge.rules.services - pictures.picture.services.keys()):
             faults.append(f"routes lead to services that the mesh has never seen: {some(sorted(unknown))}")
@@ -414,14 +408,14 @@ class Gateway:
             self.sidecar.registration.describe({"fault": said} if said else {})
 
     async def _follow(self) -> None:
-        """Use the file as it is now, or say why not; then everything stays as it was."""
+        """Reloads the file when it changes. If the new file is faulty, reports why and keeps the old configuration."""
         file, files, seen, said = self._sources.file, self._sources.files, self._seen, ""
         closed: Mapping[int, str] = {}
         late = ""
         while True:
             await asyncio.sleep(LOOK)
-            if self._guards.due:
-                await asyncio.to_thread(self._guards.renew)
+            for keys in self._guards.due:
+                await asyncio.to_thread(keys.renew)
             await self._listeners.try_again()
             for port, why in self._listeners.closed.items():
                 if closed.get(port) != why:
@@ -439,12 +433,12 @@ class Gateway:
                 files = sources.files
                 fault = ""
                 if (sources.config.kubernetes is None) is not (self._follower is None):
-                    fault = "`kubernetes` came or went, which needs a new start"
+                    fault = "`kubernetes` was added or removed, which needs a restart"
                 elif self._follower is not None:
                     self._follower.use_file(sources)
                 else:
                     await self._change(sources)
-            except BadFile as bad:
+            except BadSettings as bad:
                 fault = "; ".join(map(str, bad.faults))
             seen = {each: now.get(each) or stamp(each) for each in files}
             if fault and fault != said:

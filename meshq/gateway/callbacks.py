@@ -1,13 +1,14 @@
-"""Posts the answers of `mode: async` to URLs that clients name in `X-Callback-Url`.
+"""Posts the answers of `mode: async` to the URLs that clients name in `X-Callback-Url`.
 
-For the mesh this is the gateway's app, which gets the results of the gateway's calls. So each waits in a queue until its URL
-has taken it, is tried again after growing delays, and becomes a dead letter at last.
+To the mesh this is the gateway's app, which receives the results of the gateway's calls. So each result waits in a
+queue until its URL accepts it, is retried with backoff, and finally becomes a dead letter.
 
-No receiver holds up the others, also one that never answers: it has at most half of the room for callbacks that are on their way.
-What finds none comes again later. If the receiver answers nothing, that counts as an attempt, so that it does not come for ever.
+A silent receiver cannot block the others: it gets at most half of the room for callbacks in flight. A callback without
+room is redelivered later. If its receiver is silent, that counts as an attempt, so that it is not redelivered forever.
 
-A client can name only URLs below those of the file. A name in the DNS may lead to any address from one moment to the next, so
-it needs a certificate for the name (https); http is for addresses. Redirects are not followed."""
+A client can name only URLs below those in the file. A DNS name can be pointed at any address at any time, so names need
+https; http is only for IP addresses. Redirects are not followed.
+"""
 
 import logging
 import re
@@ -70,7 +71,7 @@ def read_url(text: bytes) -> Url:
 
 
 def read_allowed(text: str) -> Url:
-    """A URL of the file. Raises ValueError."""
+    """Parses a URL under `callbacks` in the file. Raises ValueError."""
     url = read_url(text.encode())
     if not url.secure:
         try:
@@ -83,7 +84,7 @@ def read_allowed(text: str) -> Url:
 
 
 def read_secret(file: Path) -> bytes:
-    """A secret as Standard Webhooks writes it. Raises OSError, ValueError."""
+    """Reads a secret in the Standard Webhooks format, `whsec_<base64>`. Raises OSError, ValueError."""
     found = _SECRET.fullmatch(file.read_text("utf-8"))
     try:
         key = b64decode(found[1], validate=True) if found else b""
@@ -95,11 +96,11 @@ def read_secret(file: Path) -> bytes:
 
 
 class AllowedCallback(NamedTuple):
-    """A URL of the file, below which clients may name theirs."""
+    """A URL in the file. Clients may name it or any URL below it."""
 
     url: Url
     key: bytes = b""
-    """By which it knows the gateway; b"" for none."""
+    """The key that signs callbacks; b"" for none."""
 
     def takes(self, url: Url) -> bool:
         path = normal_path(url.target.partition(b"?")[0])
@@ -108,7 +109,7 @@ class AllowedCallback(NamedTuple):
 
 
 def find(receivers: Iterable[AllowedCallback], url: bytes) -> tuple[AllowedCallback, Url] | None:
-    """The receiver that takes a URL."""
+    """The first receiver that allows `url`, and the parsed URL; None if there is none."""
     try:
         wanted = read_url(url)
     except ValueError:
@@ -117,8 +118,9 @@ def find(receivers: Iterable[AllowedCallback], url: bytes) -> tuple[AllowedCallb
 
 
 class Callbacks:
-    """A meshq.ports.CallbackClient, whose targets are URLs behind a slash. `receivers` returns those of the present file,
-    `connect` makes the client for an origin. `room`: bytes for bodies that are on their way."""
+    """Implements meshq.ports.CallbackClient; a target is a slash followed by a URL. `receivers` returns the file's
+    current receivers, `connect` makes the client for an origin, and `room` is the bytes for bodies in flight.
+    """
 
     def __init__(
         self,
@@ -133,7 +135,7 @@ class Callbacks:
         self._clients: dict[str, HttpClient] = {}
         self._room = Memory(room)
         self._answering: set[str] = set()
-        """Origins that answered the last callback that ended. They may have all of the room."""
+        """Origins that answered their last callback. They may use all of the room."""
 
     def has_room(self, callback: Request) -> bool:
         found = find(self._receivers(), callback.target[1:])
@@ -143,7 +145,9 @@ class Callbacks:
         return self._room.has_room(size, "" if origin in self._answering else origin)
 
     def _size(self, body: bytes | None) -> int:
-        """There is room for AT_ONCE small ones, and for any beside those of one silent receiver."""
+        """The bytes to charge. Clamped so that AT_ONCE small callbacks fit, and any body fits beside a silent
+        receiver's.
+        """
         return min(max(len(body or b""), self._room.most // AT_ONCE), self._room.most // 2)
 
     def request(
@@ -181,7 +185,7 @@ class Callbacks:
         answered(outcome)
 
     def _signature(self, key: bytes, ident: bytes, body: bytes) -> Headers:
-        """As Standard Webhooks has it."""
+        """The Standard Webhooks headers."""
         now = b"%d" % (self._clock.mesh_ms() // 1000)
         headers = [(b"Webhook-Id", ident), (b"Webhook-Timestamp", now)]
         if key:
@@ -210,9 +214,10 @@ def _body(request: HttpRequest) -> bytes:
 def _on_outcome(
     url: Url, ident: str, done: Callable[[HttpResponse | Failed], None], outcome: HttpResponse | Failed
 ) -> None:
-    """A receiver that is away says nothing about others. So its failure becomes no Failed and no 503, which would stop the
-    messages for them too."""
-    if isinstance(outcome, Failed) and outcome.failure is Failure.CANCELLED:  # the gateway ends
+    """Reports a receiver's failure as 500, never as Failed or 503, which would pause the other receivers' callbacks
+    too.
+    """
+    if isinstance(outcome, Failed) and outcome.failure is Failure.CANCELLED:  # the gateway is stopping
         done(outcome)
         return
     status = outcome.status or 500

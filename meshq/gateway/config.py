@@ -1,13 +1,14 @@
-"""The gateway's file: the ports that it listens on, and the service that gets each request.
+"""The gateway's file: the ports to listen on, and the service that gets each request. docs/gateway.md explains the
+keys.
 
-The words are those of the Kubernetes Gateway API (HTTPRoute v1), so its documentation explains them, and its objects can
-become this same model. A backend is an address of the mesh. `mode`, `maxBody` and what stands at the top of the file are
-meshq's own. docs/gateway.md explains every key."""
+They follow the Kubernetes Gateway API (HTTPRoute v1), so its documentation applies and its objects translate into this
+model. A backend is a mesh address. `mode`, `maxBody`, `access` and the top-level keys are meshq's own.
+"""
 
 import ipaddress
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -21,8 +22,8 @@ from meshq.core.selectors import Address, parse_address
 from meshq.core.units import parse_duration_ms, parse_size
 from meshq.gateway.callbacks import Url, read_allowed
 from meshq.gateway.matching import normal_path
-from meshq.settings import yaml_file
-from meshq.settings.yaml_file import BadFile, Document, StrictModel
+from meshq.settings import BadSettings, yaml_file
+from meshq.settings.yaml_file import Document, StrictModel
 
 LEAST = """\
 routes:
@@ -57,7 +58,7 @@ def _replacement(text: str) -> str:
 
 
 def _field_name(text: str) -> str:
-    """The name of a field that a filter may change: no other than those that reach the app, and not Host."""
+    """Accepts only the headers that a filter may change: those that reach the app, except Host."""
     name = text.encode()
     if not re.fullmatch(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", text, re.ASCII) or not carry([(name, b"")]).headers:
         raise ValueError(f"{text[:80]!r} is not a header that a gateway may set")
@@ -72,23 +73,14 @@ def _field_value(text: str) -> str:
     return text.strip()
 
 
-def _address(value: Any) -> Address:
-    return parse_address(yaml_file.text(value))
-
-
-def _duration(value: Any) -> int:
-    found = parse_duration_ms(yaml_file.text(value))
+def _duration(text: str) -> int:
+    found = parse_duration_ms(text)
     if found > MAX_TIMEOUT_MS:
         raise ValueError("give at most 24h")
     return found
 
 
-def _size(value: Any) -> int:
-    return parse_size(yaml_file.text(value))
-
-
-def _network(value: Any) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
-    text = yaml_file.text(value)
+def _network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
     try:
         return ipaddress.ip_network(text)
     except ValueError:
@@ -101,8 +93,12 @@ def _exact(value: Any) -> Any:
     return value
 
 
+def _parsed(parse: Callable[[str], object]) -> BeforeValidator:
+    return BeforeValidator(lambda value: parse(yaml_file.text(value)))
+
+
 def _given_as(key: str) -> BeforeValidator:
-    """A map with only this key may be written as the key's value."""
+    """Lets a plain string stand for `{key: string}`."""
     return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value)
 
 
@@ -114,10 +110,11 @@ PathText = Annotated[Text, AfterValidator(_path)]
 Replacement = Annotated[Text, AfterValidator(_replacement)]
 FieldName = Annotated[Text, AfterValidator(_field_name)]
 Value = Annotated[Text, AfterValidator(_field_value)]
-Duration = Annotated[int, BeforeValidator(_duration)]
-Size = Annotated[int, BeforeValidator(_size)]
+Duration = Annotated[int, _parsed(_duration)]
+Size = Annotated[int, _parsed(parse_size)]
+File = Annotated[Path, BeforeValidator(yaml_file.text)]
 Port = Annotated[int, Field(ge=1, le=65535)]
-Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, BeforeValidator(_network)]
+Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, _parsed(_network)]
 
 
 # --- which requests ----------------------------------------------------------------------------------------------------
@@ -129,7 +126,7 @@ class PathMatch(StrictModel):
 
 
 class ValueMatch(StrictModel):
-    """Of a header or a query parameter."""
+    """The value that a header or a query parameter must have."""
 
     type: Annotated[Literal["Exact"], BeforeValidator(_exact)] = "Exact"
     name: Annotated[Text, Field(min_length=1)]
@@ -168,7 +165,7 @@ class PathModifier(StrictModel):
         if len(given) != 1:
             raise ValueError("give either replaceFullPath or replacePrefixMatch")
         if self.type is not None and self.type.lower() != given[0].replace("_", ""):
-            raise ValueError(f"type {self.type} is not what follows")
+            raise ValueError(f"type {self.type} does not match the key that follows")
         return self
 
 
@@ -191,7 +188,7 @@ class Fraction(StrictModel):
 
 
 class MirrorRef(StrictModel):
-    name: Annotated[Address, BeforeValidator(_address)]
+    name: Annotated[Address, _parsed(parse_address)]
 
 
 class RequestMirror(StrictModel):
@@ -222,7 +219,7 @@ class Cors(StrictModel):
 
 
 class BackendFilter(StrictModel):
-    """One filter: a map with one key, or also with HTTPRoute's `type`, which says the same."""
+    """One filter: a map with one key, optionally with HTTPRoute's redundant `type`."""
 
     type: Text = ""
     request_header_modifier: HeaderModifier | None = None
@@ -253,8 +250,8 @@ class Filter(BackendFilter):
 
 
 class BackendRef(StrictModel):
-    name: Annotated[Address | None, BeforeValidator(_address)]
-    """None, which no file can say: its requests get 500, as the Gateway API wants where a Service does not exist."""
+    name: Annotated[Address | None, _parsed(parse_address)]
+    """None (only from Kubernetes) answers 500, as the Gateway API requires for a Service that does not exist."""
     weight: Annotated[int, Field(ge=0, le=1_000_000)] = 1
     filters: tuple[BackendFilter, ...] = ()
 
@@ -265,7 +262,9 @@ class Timeouts(StrictModel):
 
     @property
     def ms(self) -> int | None:
-        """The gateway makes one call, so the shorter one counts. 0 means that there is no limit."""
+        """The shorter timeout, because the gateway makes only one call. A timeout of 0 means the maximum; None if
+        unset.
+        """
         given = [each or MAX_TIMEOUT_MS for each in (self.request, self.backend_request) if each is not None]
         return min(given, default=None)
 
@@ -277,7 +276,7 @@ class RateLimit(StrictModel):
 
 class ClientLimit(RateLimit):
     claim: Text = "sub"
-    """Tokens with the same value in it are one client."""
+    """Tokens with the same value for this claim count as one client."""
 
 
 def _keys(text: str) -> str:
@@ -295,7 +294,7 @@ class TokenRules(StrictModel):
 
 class AccessRules(StrictModel):
     networks: tuple[Network, ...] = ()
-    clients: Annotated[Path, BeforeValidator(yaml_file.text)] | None = None
+    clients: File | None = None
     tokens: TokenRules | None = None
     rate: ClientLimit | None = None
     address_rate: RateLimit | None = None
@@ -365,9 +364,9 @@ class HttpRoute(StrictModel):
 
 
 class Certificate(StrictModel):
-    cert: Annotated[Path, BeforeValidator(yaml_file.text)]
-    key: Annotated[Path, BeforeValidator(yaml_file.text)]
-    client_ca: Annotated[Path, BeforeValidator(yaml_file.text)] | None = None
+    cert: File
+    key: File
+    client_ca: File | None = None
 
     @property
     def files(self) -> list[Path]:
@@ -386,15 +385,15 @@ class Listener(StrictModel):
 
     @property
     def takes_http2(self) -> bool:
-        """Over TLS clients may choose it. In clear text they just begin with it, if the listener allows that."""
+        """By default, HTTP/2 is on with TLS (ALPN) and off in clear text (prior knowledge)."""
         return self.tls is not None if self.http2 is None else self.http2
 
 
 class CallbackUrl(StrictModel):
     """One entry of `callbacks`."""
 
-    url: Annotated[Url, BeforeValidator(lambda value: read_allowed(yaml_file.text(value)))]
-    secret: Annotated[Path, BeforeValidator(yaml_file.text)] | None = None
+    url: Annotated[Url, _parsed(read_allowed)]
+    secret: File | None = None
 
 
 class WaitingLimits(StrictModel):
@@ -402,7 +401,7 @@ class WaitingLimits(StrictModel):
 
 
 class FromKubernetes(StrictModel):
-    """Listeners and routes are objects of Kubernetes (meshq/gateway/kube)."""
+    """Takes listeners and routes from Kubernetes objects (meshq/gateway/kube)."""
 
     service: Annotated[Text, Field(pattern=r"^[a-z0-9-]+/[a-z0-9-]+$")]
     service_per_gateway: bool = False
@@ -419,13 +418,13 @@ class GatewayFile(StrictModel):
 
     @property
     def access(self) -> list[AccessRules]:
-        """Those of all routes and rules."""
+        """The access rules of all routes and rules."""
         given = (each for route in self.routes for each in (route.access, *(rule.access for rule in route.rules)))
         return [each for each in given if each is not None]
 
     @property
     def claimed(self) -> frozenset[bytes]:
-        """Lower-case names of the headers in which apps get the names of clients and claims of tokens."""
+        """The lower-case names of the headers that pass client names and token claims to apps."""
         names = {name for each in self.access if each.tokens is not None for name in each.tokens.claims.values()}
         if any(each.clients is not None for each in self.access):
             names.add("X-Forwarded-User")
@@ -434,7 +433,7 @@ class GatewayFile(StrictModel):
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """What the configuration was made of."""
+    """The configuration and the file that it came from."""
 
     file: Path
     config: GatewayFile
@@ -448,17 +447,17 @@ class Sources:
         return [self.file, *map(self.beside, dict.fromkeys(named))]
 
     def beside(self, file: Path) -> Path:
-        """Paths in the file count from its folder."""
+        """Resolves a path relative to the folder of the gateway's file."""
         return self.file.parent / file
 
 
 def read(path: Path) -> Sources:
-    """Raises BadFile with every fault."""
+    """Raises BadSettings with every fault."""
     return Sources(path, parse(yaml_file.read(path, LEAST)))
 
 
 def parse(text: str) -> GatewayFile:
-    """Raises BadFile with every fault."""
+    """Raises BadSettings with every fault."""
     document = Document(text, "listeners: and routes:")
     try:
         config = GatewayFile.model_validate(document.at())
@@ -468,15 +467,15 @@ def parse(text: str) -> GatewayFile:
             "statusPath": "give a path that ends with /",
             "service": "give the Service before the gateway as namespace/name",
         }
-        raise BadFile(document.faults(error, GatewayFile, shapes=shapes)) from error
+        raise BadSettings(document.faults(error, GatewayFile, shapes=shapes)) from error
     faults = [document.fault(place, message) for place, message in _contradictions(config)]
     if faults:
-        raise BadFile(faults)
+        raise BadSettings(faults)
     return config
 
 
 def _contradictions(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
-    """Faults between parts that are good alone."""
+    """Faults between parts that are each valid alone."""
     if config.kubernetes is None and not config.routes:
         yield ("routes",), "is required"
     if config.kubernetes is not None and config.model_fields_set & {"listeners", "routes"}:
@@ -491,7 +490,7 @@ def _contradictions(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
         if (listener.tls is None) is not (other.tls is None):
             yield place, f"all listeners of port {listener.port} need tls, or none"
         elif listener.tls is not None and other.tls is not None and listener.tls.client_ca != other.tls.client_ca:
-            # A client could name one host for its certificate, and then ask for another.
+            # Otherwise a client could pass the handshake for one host and then request another.
             yield place, f"all listeners of port {listener.port} need the same clientCa"
         if listener.proxy_protocol is not other.proxy_protocol:
             yield place, f"all listeners of port {listener.port} need proxyProtocol, or none"

@@ -1,4 +1,4 @@
-"""Which web pages may call a rule from a browser (the Fetch standard, in the words of the Gateway API's CORS filter)."""
+"""Cross-origin resource sharing (Fetch standard), configured as in the Gateway API's CORS filter."""
 
 from meshq.core.http import Headers, HttpResponse, header
 from meshq.gateway.config import Cors
@@ -17,7 +17,7 @@ class PreparedCors:
         self._age = b"%d" % cors.max_age
 
     def _admits(self, origin: bytes) -> bool:
-        """`*` stands for every web page. Files and sandboxed frames, whose origin is `null`, are none."""
+        """`*` matches every web origin, but not `null`, the origin of files and sandboxed frames."""
         return (
             (self._any and origin.startswith((b"http://", b"https://")))
             or origin in self._exact
@@ -28,7 +28,7 @@ class PreparedCors:
         )
 
     def answer(self, origin: bytes | None) -> Headers:
-        """What every answer says to the page. `Vary` also where the origin is absent or not allowed, for caches."""
+        """The CORS headers for a response. Caches need `Vary` even if the origin is absent or not allowed."""
         if self._any and not self._credentials:
             allowed = [(b"Access-Control-Allow-Origin", b"*")]
         elif origin is not None and self._admits(origin):
@@ -42,7 +42,7 @@ class PreparedCors:
         return allowed
 
     def preflight(self, headers: Headers) -> HttpResponse:
-        """The answer to a browser that asks before it sends. With `*` it may send what it asks for."""
+        """Answers a preflight request. With `*`, the requested method or headers are allowed."""
         told = self.answer(header(headers, b"origin"))
         if told[0][0] == b"Vary":
             return HttpResponse(204, told)
@@ -55,5 +55,5 @@ class PreparedCors:
 
 
 def without_cors(headers: Headers) -> Headers:
-    """An app's answer without its own word on this: a browser refuses two."""
+    """Removes the app's own CORS headers, because browsers reject duplicates."""
     return [field for field in headers if not field[0].lower().startswith(b"access-control-")]

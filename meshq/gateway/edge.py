@@ -1,8 +1,8 @@
-"""What becomes of a request from outside: its rule is found, the rule's filters change it, and a service of the mesh gets
-it, by the same way as an app's own calls.
+"""Handles a request from outside: finds its rule, applies the filters, and calls a service just as an app would.
 
-Nothing from outside becomes a `Meshq-*` field, which would instruct the mesh. In the other direction, clients learn
-nothing of what is inside: not which instance answered, and not why the mesh has no answer."""
+Nothing from outside becomes a `Meshq-*` header, which would instruct the mesh. In the other direction, clients learn
+neither which instance answered nor why the mesh has no answer.
+"""
 
 import random
 from collections.abc import Callable
@@ -18,6 +18,7 @@ from meshq.core.http import (
     Headers,
     HttpResponse,
     carry,
+    error_code,
     header,
     origin_form,
     problem,
@@ -36,20 +37,13 @@ from meshq.messaging.waited import SHARE_PER_SERVICE
 from meshq.ports import Exchange, HttpHandler
 
 OVERHEAD = 8 * 1024
-"""Bytes of a waiting request besides its fields and its body: its connection, and what the mesh remembers of it."""
+"""Bytes that a waiting request costs besides its headers and body: its connection and the mesh's state for it."""
 
 
 class Edge:
-    """`memory`: bytes for requests that wait for their answers. `chance` returns numbers from 0 to 1."""
+    """`memory`: bytes for requests that wait for their answers."""
 
-    def __init__(
-        self,
-        rules: Rules,
-        caller: Caller,
-        later: Later,
-        memory: int,
-        chance: Callable[[], float] = random.random,
-    ) -> None:
+    def __init__(self, rules: Rules, caller: Caller, later: Later, memory: int) -> None:
         self.rules = rules
         """May be replaced at any time."""
         self._caller = caller
@@ -57,15 +51,15 @@ class Edge:
         self._waiting = Memory(memory)
         self._places = Memory(0)  # requests, and not bytes
         self._of_service: dict[str, Memory] = {}
-        """The same for each service. Only a part of the places is for one, and a client gets no more than its share of that part."""
-        self._chance = chance
+        """The places of each service. A service gets only part of all places, and a client only its share of that part.
+        """
         self.handler: Callable[[int, Peer], HttpHandler] = lru_cache(maxsize=1024)(
             lambda port, peer: partial(self._handle, port, peer)
         )
-        """For the requests of one connection. The port is that of the listener. All connections of a load balancer share one."""
+        """Returns the handler for a connection to a listener's port. A load balancer's connections all share one."""
 
     def allow(self, waiting: int) -> None:
-        """The most requests that wait for their answers."""
+        """Sets the limit on requests that wait for their answers."""
         self._places.most = waiting
         for places in self._of_service.values():
             places.most = ceil(waiting * SHARE_PER_SERVICE)
@@ -78,7 +72,7 @@ class Edge:
             exchange.respond(refused.problem.as_response())
 
     def _count(self, code: str) -> None:
-        """A request that no service got."""
+        """Counts a request that reached no service."""
         self._caller.sender.metrics.call_answered("unknown", "gateway", code, 0.0)
 
     def _take(self, port: int, peer: Peer, exchange: Exchange) -> None:
@@ -91,9 +85,8 @@ class Edge:
             raise refuse(Code.BAD_REQUEST, "the path has a segment . or ..: ask for the path that you mean")
         if normal.startswith(rules.status_path):
             client = client_of(introduce(request.headers, peer, b"", rules.trusts).client)
-            held = self._hold(sum([len(name) + len(value) for name, value in request.headers]), client, "")
-            rest = normal[len(rules.status_path) :]
-            self.later.tell(exchange, rules.status_path, rest, client, rules.limits, rules.guards, held)
+            held = self._hold(_size_of(request.headers), client, "")
+            self.later.tell(exchange, rules, normal, client, held)
             return
         carried = carry(request.headers)
         host = carried.noted.get(b"host") or b"localhost"
@@ -125,7 +118,7 @@ class Edge:
                 _respond(exchange, rule, admitted, request.headers)
                 return
             headers = admitted
-        backend = rule.choose(self._chance)
+        backend = rule.choose(random.random)
         if backend is None:
             nowhere = problem(500, "No service", "the route of this request leads to no service", "internal")
             _respond(exchange, rule, nowhere, request.headers)
@@ -149,17 +142,16 @@ class Edge:
         if rule.max_body is not None and size > rule.max_body:
             raise refuse(Code.TOO_LARGE, f"the body is over the limit of {rule.max_body} bytes")
         owner = rule.guard.owner(request.headers) if rule.durable and rule.guard is not None else ""
-        if isinstance(owner, HttpResponse):  # a token that ended just now
+        if isinstance(owner, HttpResponse):  # the token has expired since it was admitted
             _respond(exchange, rule, owner, request.headers)
             return
-        size += sum([len(name) + len(value) for name, value in carried.headers])
-        held = self._hold(size, client, backend.address.service)
+        held = self._hold(size + _size_of(carried.headers), client, backend.address.service)
         changed, mounted = path, b""
         if rule.rewrite is not None:
             changed = new_path(rule.rewrite.path, path, prefix)
             mounted = taken_off(rule.rewrite.path, prefix)
             carried = _with_host(carried, rule.rewrite.hostname.encode())
-        headers = backend.request(rule.request(carried.headers))
+        headers = backend.request.apply(rule.request.apply(carried.headers))
         if headers is not carried.headers:
             carried = carry(headers)
         call = read_call(request, backend.address, changed + query, mounted, carried, rule.name, plain=True)
@@ -171,7 +163,7 @@ class Edge:
         elif timeout_ms is not None:
             call = call._replace(timeout_ms=timeout_ms)
         for copies in rule.copies:
-            if self._chance() < copies.share:
+            if random.random() < copies.share:
                 self._caller.copy(call._replace(address=copies.address))
         needed = request.headers if rule.durable or rule.cors is not None else []
         forwarded = _Forwarded(self, exchange, rule, backend, held, owner, needed)
@@ -188,7 +180,7 @@ class Edge:
         return b"/" + url
 
     def _hold(self, size: int, client: str, service: str) -> "_HeldPlace":
-        """`service` "": none, because the client asks for an answer that came later. Raises Refused."""
+        """Reserves room for a waiting request. `service` is "" for a request to an answer URL. Raises Refused."""
         size += OVERHEAD
         places, of_service = self._places, self._of_service.get(service)
         if of_service is None:
@@ -203,7 +195,7 @@ class Edge:
 
 
 class _HeldPlace:
-    """What a waiting request holds for as long as this exists: one of all places, one of those of its service, and its bytes."""
+    """Holds a waiting request's global place, its service's place and its bytes, until this object is freed."""
 
     __slots__ = ("_client", "_memory", "_of_service", "_places", "_size")
 
@@ -223,7 +215,7 @@ class _HeldPlace:
 
 @dataclass(slots=True, eq=False)
 class _Forwarded:
-    """A request that a service has. Thousands may wait, so this is small."""
+    """A request that was passed to a service. Kept small, because thousands may wait."""
 
     edge: Edge
     exchange: Exchange
@@ -231,28 +223,37 @@ class _Forwarded:
     backend: Backend
     held: _HeldPlace
     owner: str
-    """Whom a later answer is for."""
+    """The client that may fetch an async answer."""
     headers: Headers
-    """Those of the request, if the answer depends on them."""
+    """The request's headers, if the answer depends on them."""
 
     def answer(self, response: HttpResponse) -> None:
         edge, rule = self.edge, self.rule
-        error = header(response.headers, b"meshq-error")
-        if error is not None:
-            response = without_reason(response, Code(error.decode()))
+        error = error_code(response)
+        if error:
+            response = without_reason(response, Code(error))
         elif rule.durable:
             mark = "" if rule.guard is None else rule.guard.mark
             response = edge.later.receipt(response, edge.rules.status_path, self.owner, mark, self.headers)
-        response = response._replace(headers=self.backend.response(outside(response.headers)))
-        _respond(self.exchange, rule, response, self.headers)
+        status, headers, body = response
+        _respond(
+            self.exchange, rule, HttpResponse(status, self.backend.response.apply(outside(headers)), body), self.headers
+        )
 
 
 def _respond(exchange: Exchange, rule: PreparedRule, response: HttpResponse, asked: Headers) -> None:
-    """`asked`: the fields of the request."""
-    headers = rule.response(response.headers)
+    """`asked` holds the request's headers."""
+    headers = rule.response.apply(response.headers)
     if rule.cors is not None:
         headers = without_cors(headers) + rule.cors.answer(header(asked, b"origin"))
-    exchange.respond(response._replace(headers=headers))
+    exchange.respond(response if headers is response.headers else response._replace(headers=headers))
+
+
+def _size_of(headers: Headers) -> int:
+    size = 0
+    for name, value in headers:  # quicker than sum()
+        size += len(name) + len(value)
+    return size
 
 
 def _with_host(carried: Carried, host: bytes) -> Carried:

@@ -1,9 +1,9 @@
 """Tells apps who the client is: `X-Forwarded-For`, `-Host`, `-Port`, `-Proto`, `Forwarded` (RFC 7239) and `Client-Cert`
 (RFC 9440).
 
-Any client could send these fields, so only those of trusted proxies are believed. Fields whose names have more than letters,
-digits and hyphens are dropped, as nginx does: apps behind WSGI, CGI or PHP take `X_Forwarded_For` or `X.Forwarded.For` for
-`X-Forwarded-For`, and so could be told anything that the gateway else says alone."""
+Any client could send these fields, so they are accepted only from trusted proxies. Fields whose names contain anything
+but letters, digits and hyphens are dropped, as nginx does: apps behind WSGI, CGI or PHP take `X_Forwarded_For` or
+`X.Forwarded.For` for `X-Forwarded-For`, so a client could forge the gateway's fields."""
 
 from collections.abc import Callable, Iterable
 from functools import lru_cache
@@ -18,7 +18,7 @@ _WRITTEN = frozenset({b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-por
 _CERTIFICATES = frozenset({b"client-cert", b"client-cert-chain"})
 
 KEPT_HOST = 260
-"""Bytes of a host and its port that are kept for the next request. Clients could send any host."""
+"""The longest `host:port` to cache, in bytes, because clients can send any host."""
 
 Networks = Iterable[IPv4Network | IPv6Network]
 
@@ -28,15 +28,15 @@ class Peer(NamedTuple):
 
     address: str
     secure: bool
-    """It speaks HTTPS."""
+    """Whether the connection uses TLS."""
     certificate: bytes = b""
-    """The value of `Client-Cert`, if it showed a certificate."""
+    """The value for `Client-Cert`, if the peer presented a certificate."""
     named: str = ""
-    """The host that it named in the TLS handshake, in lower case."""
+    """The SNI host, in lower case."""
 
 
 def within(networks: Networks) -> Callable[[str], bool]:
-    """Returns whether an address is in one of the networks. What is no address is in none."""
+    """Returns a test for whether an address is in one of the networks. A malformed address is in none."""
     given = tuple(networks)
 
     @lru_cache(maxsize=1024)
@@ -53,13 +53,13 @@ def within(networks: Networks) -> Callable[[str], bool]:
 class Introduced(NamedTuple):
     headers: Headers
     client: str
-    """The address of the first that no trusted proxy speaks for."""
+    """The nearest address in the chain that is not a trusted proxy."""
     proto: bytes
-    """`http` or `https`: what the client speaks."""
+    """The client's scheme, `http` or `https`."""
 
 
 def introduce(headers: Headers, peer: Peer, host: bytes, trusts: Callable[[str], bool]) -> Introduced:
-    """`host` is that of the request."""
+    """Sets the forwarding headers. `host` is the request's Host."""
     kept: Headers = []
     told: dict[bytes, bytes] = {}
     for field in headers:
@@ -91,7 +91,7 @@ def introduce(headers: Headers, peer: Peer, host: bytes, trusts: Callable[[str],
 
 @lru_cache(maxsize=1024)
 def _first_hop(peer: Peer, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
-    """What is said of a client for which no trusted proxy speaks. A proxy that does shows its own certificate."""
+    """The headers for a direct client. Only here is the peer's certificate passed on: a proxy's is not the client's."""
     address, proto = peer.address.encode(), b"https" if peer.secure else b"http"
     forwarded = b'for=%b;host="%b";proto=%b' % (_node(address), host, proto)
     shown = ((b"Client-Cert", peer.certificate),) if peer.certificate else ()
@@ -122,7 +122,7 @@ def _client(way: list[bytes], trusts: Callable[[str], bool]) -> str:
 
 @lru_cache(maxsize=1024)
 def _about_client(name: bytes) -> bytes | None:
-    """The lower-case name of a field that tells of the client; b"" for one that is dropped, None for all others."""
+    """The lower-case name of a forwarding header; b"" for a header to drop, None for all others."""
     lower = name.lower()
     if lower.translate(None, _PLAIN) or lower == b"x-real-ip":
         return b""

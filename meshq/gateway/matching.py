@@ -7,11 +7,12 @@
 
 Hosts and paths are found in dictionaries, so a thousand routes take no longer than ten.
 
-Paths are compared as some apps read them: decoded, with one slash for several or for a backslash, and without `;x`. If the
-gateway compared only what was sent, `//admin`, `/%61dmin` and `/admin;x` would pass by the rules for `/admin`."""
+Paths are compared as some apps read them: decoded, with runs of slashes and backslashes collapsed, and without `;x`. If
+the gateway compared only what was sent, `//admin`, `/%61dmin` and `/admin;x` would bypass the rules for `/admin`."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
@@ -28,12 +29,13 @@ _PARAMETERS = re.compile(rb";[^/\\]*")
 _SLASHES = re.compile(rb"[/\\]+")
 _SENT_SLASHES = re.compile(rb"(?:/|\\|%2[Ff]|%5[Cc])+")
 MAX_HOST = 253
-"""Characters of a name in DNS."""
+"""The longest DNS name, in characters."""
 
 
 def normal_path(path: bytes) -> bytes | None:
-    """A path without its query, as it is compared. None: it has a segment `.` or `..`, so nobody knows where the app
-    will look."""
+    """Normalises a path (without query) for matching. None if it has a `.` or `..` segment, which apps may resolve in
+    different ways.
+    """
     if _ODD.search(path) is None:
         return path
     decoded = _PARAMETERS.sub(b"", unquote_to_bytes(path))
@@ -41,7 +43,7 @@ def normal_path(path: bytes) -> bytes | None:
 
 
 def behind(path: bytes, prefix: bytes) -> bytes:
-    """The part of the path, as sent, behind a prefix that takes it."""
+    """The rest of the path, as sent, after a prefix that matches it."""
     if path.startswith(prefix) and _ODD.search(path) is None:
         return path[len(prefix) :]
     slashes = islice(_SENT_SLASHES.finditer(path), prefix.count(b"/"), None)
@@ -53,7 +55,7 @@ class Conditions(NamedTuple):
     """One of the matches of a rule."""
 
     path: bytes
-    """Normal. A prefix has no slash at its end."""
+    """Normalised. A prefix has no trailing slash."""
     exact: bool = False
     method: bytes = b""
     headers: Pairs = ()
@@ -67,7 +69,7 @@ class Asked:
     __slots__ = ("_fields", "_headers", "_query", "_values", "method", "path")
 
     def __init__(self, method: bytes, path: bytes, query: bytes, headers: Headers) -> None:
-        """`path` is normal."""
+        """`path` must be normalised."""
         self.method = method
         self.path = path
         self._query = query
@@ -76,7 +78,7 @@ class Asked:
         self._values: dict[bytes, bytes] | None = None
 
     def fits(self, conditions: Conditions) -> bool:
-        """Whether all fits but the path."""
+        """Whether the method, headers and query match. The caller checks the path."""
         _, _, method, headers, queries = conditions
         if method and method != self.method:
             return False
@@ -86,7 +88,7 @@ class Asked:
 
     @property
     def fields(self) -> dict[bytes, bytes]:
-        """Several fields with one name are one, joined with commas (RFC 9110 section 5.3)."""
+        """The headers by lower-case name. Repeated headers are joined with commas (RFC 9110 section 5.3)."""
         if self._fields is None:
             self._fields = {}
             for name, value in self._headers:
@@ -109,31 +111,31 @@ class Asked:
 class Matched(NamedTuple, Generic[T]):
     rule: T
     prefix: bytes
-    """What the rule took the request for; the whole path of an exact match."""
+    """The prefix that matched; the whole path for an exact match."""
 
 
 class Paths(Generic[T]):
     """Rules of one host, in the order of the file."""
 
     def __init__(self, rules: Iterable[tuple[Conditions, T]]) -> None:
-        self._exact: dict[bytes, list[tuple[Conditions, T]]] = {}
-        self._prefixes: dict[bytes, list[tuple[Conditions, T]]] = {}
+        self._exact: dict[bytes, list[tuple[Conditions, Matched[T]]]] = {}
+        self._prefixes: dict[bytes, list[tuple[Conditions, Matched[T]]]] = {}
         for conditions, rule in sorted(rules, key=_rank):
             paths = self._exact if conditions.exact else self._prefixes
-            paths.setdefault(conditions.path, []).append((conditions, rule))
+            paths.setdefault(conditions.path, []).append((conditions, Matched(rule, conditions.path)))
         self._lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 
     def find(self, asked: Asked) -> Matched[T] | None:
         path = asked.path
-        for conditions, rule in self._exact.get(path, ()):
+        for conditions, matched in self._exact.get(path, ()):
             if asked.fits(conditions):
-                return Matched(rule, path)
+                return matched
         for length in self._lengths:
             if path[length : length + 1] not in (b"/", b"") or length > len(path):
                 continue  # a prefix ends where a segment does
-            for conditions, rule in self._prefixes.get(path[:length], ()):
+            for conditions, matched in self._prefixes.get(path[:length], ()):
                 if asked.fits(conditions):
-                    return Matched(rule, conditions.path)
+                    return matched
         return None
 
 
@@ -149,7 +151,7 @@ class ByHost(Generic[T]):
         self._values = {name.removeprefix("*"): value for name, value in values.items()}
 
     def find(self, host: str) -> Iterator[T]:
-        """All that fit, the longest first. `host` is in lower case and has no port."""
+        """Yields all matching values, the most specific first. `host` is in lower case and has no port."""
         values = self._values
         if len(host) <= MAX_HOST:
             if host in values and host:
@@ -176,6 +178,7 @@ class RouteTable(Generic[T]):
             )
             for port, listeners in ports.items()
         }
+        self._paths_of = lru_cache(maxsize=1024)(partial(_paths_of, self._ports))
 
     def is_misdirected(self, port: int, named: str, host: str) -> bool:
         """Whether `host` belongs to another listener than `named`, the host of the TLS handshake."""
@@ -186,11 +189,14 @@ class RouteTable(Generic[T]):
         return theirs is not None and theirs is not next(listeners.find(named), None)
 
     def find(self, port: int, host: str, asked: Asked) -> Matched[T] | None:
-        listeners = self._ports.get(port)  # None: the port is being closed
-        listener = None if listeners is None else next(listeners.find(host), None)
-        if listener is not None:
-            for paths in listener.find(host):
-                found = paths.find(asked)
-                if found is not None:
-                    return found
+        for paths in self._paths_of(port, host if len(host) <= MAX_HOST else ""):
+            found = paths.find(asked)
+            if found is not None:
+                return found
         return None
+
+
+def _paths_of(ports: Mapping[int, ByHost[ByHost[Paths[T]]]], port: int, host: str) -> tuple[Paths[T], ...]:
+    listeners = ports.get(port)  # None: the port is being closed
+    listener = None if listeners is None else next(listeners.find(host), None)
+    return () if listener is None else tuple(listener.find(host))

@@ -1,4 +1,4 @@
-"""What clients learn of the mesh's answers: not which instance answered, and not why there is no answer."""
+"""Hides the mesh's internals from clients: which instance answered, and why there is no answer."""
 
 import json
 import logging
@@ -10,9 +10,9 @@ logger = logging.getLogger(__name__)
 
 _INSIDE = frozenset({b"Meshq-Served-By", b"Meshq-Attempt"})
 _FATE = (b"Meshq-Message-Id", b"Meshq-Request-")
-"""What fields begin with that clients get with an error of the mesh."""
+"""Prefixes of the headers that clients still get with a mesh error."""
 _SHOWN_AS = {
-    Code.UNKNOWN_SERVICE: Code.NO_INSTANCE,  # the client's path is right all the same, and the service may come
+    Code.UNKNOWN_SERVICE: Code.NO_INSTANCE,  # the client's path is right, and the service may yet start
     Code.NO_SUCH_VERSION: Code.NO_INSTANCE,
     Code.OVERLOADED: Code.UNAVAILABLE,  # 429 would say that this client asks too often
 }
@@ -24,8 +24,9 @@ def outside(headers: Headers) -> Headers:
 
 
 def without_reason(response: HttpResponse, code: Code, *, over: bool = False) -> HttpResponse:
-    """The mesh's own error, for somebody who does not know the mesh. The operator finds the reason by the id. `over`: the
-    request is not waiting for its service any more."""
+    """Replaces the detail of a mesh error with the message id, and logs the detail under that id. `over` means that the
+    request no longer waits for its service.
+    """
     if code in _ABOUT_THE_REQUEST:
         return response
     body = json.loads(response.body)

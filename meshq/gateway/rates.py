@@ -1,8 +1,9 @@
-"""How often each client may come. All gateways of a service count together.
+"""Per-client rate limits, shared by all gateways of a service.
 
-No request waits for that. A gateway decides by what it knows, tells the store what its clients have used, and learns what they have
-used everywhere. So a client that comes to several gateways in one moment gets a few requests more. While the store is away, each
-gateway counts alone."""
+No request waits for the store. A gateway decides locally, then reports its clients' usage and learns their totals. So a
+client that hits several gateways at once gets a few extra requests. While the store is unreachable, each gateway counts
+alone.
+"""
 
 import asyncio
 import logging
@@ -21,16 +22,17 @@ from meshq.tasks import Tasks
 logger = logging.getLogger(__name__)
 
 MOST_CLIENTS = 100_000
-"""The most clients of a limit whose requests are counted. Beyond it the one that was silent for longest is forgotten."""
+"""The most clients tracked per limit. Beyond that, the least recently seen is forgotten."""
 MOST_TOLD = 1000
-"""Clients in one call of the store."""
+"""The most clients in one call to the store."""
 PAUSE = 0.01
-"""Seconds between two of these calls."""
+"""Seconds between calls to the store."""
 
 
 class ClientRate:
-    """Lets each client do `limit.requests` in `limit.per`, all at once or spread. `place` is where the limit stands in the file, `name`
-    what refusals call it."""
+    """Allows each client `limit.requests` per `limit.per`, in a burst or spread out. `place` is the limit's location in
+    the file, and `name` appears in refusals.
+    """
 
     def __init__(self, limit: RateLimit, place: str, name: str, shared: "SharedRates | None" = None) -> None:
         self._whole = limit.per / 1000
@@ -39,10 +41,10 @@ class ClientRate:
         self._place = f"{place} {limit}"
         self._shared = shared
         self._due: dict[str, float] = {}
-        """Client -> when it may do all again, the one that was silent for longest first."""
+        """Client -> when its full burst is available again; least recently seen first."""
 
     def refusal(self, client: str, now: float, takes: bool = True) -> HttpResponse | None:
-        """Take one request of this client, or say after how many seconds it may come again. Without `takes`, only look."""
+        """Counts one request, or returns a refusal with Retry-After. With `takes=False` it only checks."""
         late = self._take(client, now) if takes else self._late(client, now)
         if not late:
             return None
@@ -50,7 +52,7 @@ class ClientRate:
         return Problem(Code.OVERLOADED, f"{self._rule}: come again in {seconds} s", retry_after=seconds).as_response()
 
     def _late(self, client: str, now: float) -> float:
-        """Seconds until the client may come again."""
+        """Seconds until the client's next request is allowed."""
         late = max(self._due.get(client, now), now) + self._each - now - self._whole
         return late if late > 1e-9 else 0.0
 
@@ -67,11 +69,11 @@ class ClientRate:
         return late
 
     def account(self, client: str) -> str:
-        """Its name in the store, which does not tell who the client is."""
+        """The client's key in the store, hashed so that it does not reveal the client."""
         return blake2b(f"{self._place} {client}".encode(), digest_size=16).hexdigest()
 
     def learn(self, client: str, due: float) -> None:
-        """What the client has used at all gateways."""
+        """Merges in the client's usage at all gateways."""
         if client in self._due:
             self._due[client] = max(self._due[client], due)
 
@@ -84,7 +86,7 @@ class SharedRates:
         self._service = service
         self._clock = clock
         self._spent: dict[tuple[ClientRate, str], float] = {}
-        """What the store does not know yet, in seconds."""
+        """The usage not yet reported to the store, in seconds."""
         self._telling = False
         self._fault = ""
         self._tasks = Tasks()

@@ -1,4 +1,4 @@
-"""A rule of the file, prepared for its requests: what changes on the way, and where they go."""
+"""The file's rules, prepared for serving: how each changes a request, and where it sends it."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
@@ -25,7 +25,7 @@ from meshq.gateway.config import (
 from meshq.gateway.cors import PreparedCors
 from meshq.gateway.forwarding import split_port, within
 from meshq.gateway.matching import Conditions, RouteTable, behind, normal_path
-from meshq.settings.yaml_file import BadFile, FileFault
+from meshq.settings import BadSettings, SettingFault
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +34,14 @@ class HeaderChange:
     """Lower-case names."""
     new: tuple[tuple[bytes, bytes], ...] = ()
 
-    def __call__(self, headers: Headers) -> Headers:
+    def apply(self, headers: Headers) -> Headers:
         if self.gone:
             headers = [field for field in headers if field[0].lower() not in self.gone]
         return [*headers, *self.new] if self.new else headers
 
 
 def _changes(filters: Sequence[BackendFilter]) -> tuple[HeaderChange, HeaderChange]:
-    """Of the request, and of its answer."""
+    """The header changes for the request and for the response."""
     request = next((each.request_header_modifier for each in filters if each.request_header_modifier), None)
     response = next((each.response_header_modifier for each in filters if each.response_header_modifier), None)
     return _change(request), _change(response)
@@ -64,14 +64,14 @@ class Backend:
 
 @dataclass(frozen=True, slots=True)
 class MirrorTo:
-    """Copies of requests, whose answers nobody gets."""
+    """A mirror, which gets copies of requests. Its answers are discarded."""
 
     address: Address
     share: float
 
 
 class PreparedRule:
-    """`guard`: who may use it; None lets everybody."""
+    """Without a `guard`, everybody may use the rule."""
 
     def __init__(self, route: HttpRoute, rule: Rule, guard: AccessGuard | None = None) -> None:
         self.guard = guard
@@ -94,7 +94,7 @@ class PreparedRule:
         self._weights = list(accumulate(each.weight for each in weighted))
 
     def choose(self, chance: Callable[[], float]) -> Backend | None:
-        """One of the backends, by their weights. None: there is none. `chance` returns numbers from 0 to 1."""
+        """Picks a backend by weight; None if there is none or it is unresolved. `chance` returns 0 to 1."""
         if len(self._backends) < 2:
             return self._backends[0] if self._backends else None
         place = bisect_right(self._weights, chance() * self._weights[-1])
@@ -102,7 +102,7 @@ class PreparedRule:
 
 
 def new_path(change: PathModifier | None, path: bytes, prefix: bytes) -> bytes:
-    """The path as the filter wants it; `prefix` is what the rule took the request for."""
+    """Applies the filter to `path`. `prefix` is the prefix that the rule matched."""
     if change is None:
         return path
     if change.replace_full_path is not None:
@@ -113,17 +113,20 @@ def new_path(change: PathModifier | None, path: bytes, prefix: bytes) -> bytes:
 
 
 def taken_off(change: PathModifier | None, prefix: bytes) -> bytes:
-    """The beginning of the path that a filter takes off, if it does no more. An app that is under such a prefix gets
-    X-Forwarded-Prefix, and its links lead back to where its clients see it. It is written as the rule has it and not as
-    the client sent it: with `//;@evil.example/shop` before it, the app's `/login` would be a link to another host."""
+    """The prefix for X-Forwarded-Prefix if the filter only strips it, so that the app can build links for its clients.
+
+    It is spelled as in the rule, not as the client sent it: behind `//;@evil.example/shop`, the app's `/login` would
+    link to another host.
+    """
     if change is None or change.replace_prefix_match is None or change.replace_prefix_match.strip("/"):
         return b""
     return quote(prefix, "/!$&'()*+,:=@").encode()
 
 
 def location(redirect: Redirect, host: bytes, proto: bytes, path: bytes, query: bytes) -> bytes:
-    """The URL of a redirect. `query` begins with its question mark. The port stays only if nothing says otherwise: 8080
-    is none for https."""
+    """The URL of a redirect. `query` includes its `?`. The request's port is kept unless the redirect sets a port or a
+    scheme: 8080 would be wrong for https.
+    """
     name, port = split_port(host)
     scheme = proto if redirect.scheme is None else redirect.scheme.encode()
     if redirect.port is not None:
@@ -139,32 +142,32 @@ def location(redirect: Redirect, host: bytes, proto: bytes, path: bytes, query: 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """One state of the file."""
+    """One version of the file, prepared for serving."""
 
     table: RouteTable[PreparedRule]
     trusts: Callable[[str], bool]
     """Whether an address is that of a trusted proxy."""
     status_path: bytes
     limits: Mapping[str, AccessGuard]
-    """Of the rules with `mode: async`: those that limit how often an address may try keys for answers, by AccessGuard.mark."""
+    """The guards of `mode: async` rules that have an address rate, by AccessGuard.mark."""
     guards: tuple[AccessGuard, ...] = ()
-    """Of the same rules: one for each way to know a client."""
+    """The guards of `mode: async` rules, one for each way of authenticating clients."""
     receivers: tuple[AllowedCallback, ...] = ()
-    """Of their answers."""
+    """The URLs to which async answers may be posted."""
     services: frozenset[str] = frozenset()
-    """That routes name."""
+    """The services that routes name."""
 
 
 def prepare(sources: Sources, guards: AccessGuards) -> Rules:
-    """Raises BadFile."""
+    """Raises BadSettings."""
     config, claimed = sources.config, sources.config.claimed
-    faults: list[FileFault] = []
+    faults: list[SettingFault] = []
 
     def guard(access: AccessRules, place: str, name: str) -> AccessGuard | None:
         try:
             return guards.make(access, place, sources.file.parent, claimed, name)
         except (OSError, ValueError) as error:
-            faults.append(FileFault(f"{place}.access", str(error)))
+            faults.append(SettingFault(f"{place}.access", str(error)))
             return None
 
     asking: dict[str, AccessGuard] = {}
@@ -194,11 +197,11 @@ def prepare(sources: Sources, guards: AccessGuards) -> Rules:
         try:
             key = b"" if callback.secret is None else read_secret(sources.beside(callback.secret))
         except (OSError, ValueError) as error:
-            faults.append(FileFault(f"callbacks[{number}].secret", str(error)))
+            faults.append(SettingFault(f"callbacks[{number}].secret", str(error)))
         else:
             receivers.append(AllowedCallback(callback.url, key))
     if faults:
-        raise BadFile(faults)
+        raise BadSettings(faults)
     status_path = config.status_path.encode()
     trusts = within(config.trusted_proxies)
     backends = (each for route in config.routes for rule in route.rules for each in rule.backend_refs or ())

@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 LEEWAY = 30
 """Seconds by which the issuer's clock may differ."""
 RENEW_EVERY, MISSED_EVERY = 300.0, 5.0
-"""Seconds after which published keys are read again; the second if a token names a key that is not among them."""
+"""Seconds between fetches of published keys: normally, and after a token named an unknown key."""
 FETCH_TIMEOUT = 5.0
 MOST_BYTES = 2**20
 
@@ -38,7 +38,7 @@ class IssuerKeys:
         """Whether the keys are at a URL."""
         return self._source.startswith("https://")
 
-    def find(self, ident: str | None) -> jwt.PyJWK | None:
+    def _find(self, ident: str | None) -> jwt.PyJWK | None:
         """A token need not name the key if there is only one."""
         if ident is None and len(self._keys) == 1:
             return next(iter(self._keys.values()))
@@ -53,7 +53,7 @@ class IssuerKeys:
         return self.published and age >= (MISSED_EVERY if self._missed or not self._keys else RENEW_EVERY)
 
     def read(self) -> None:
-        """May take seconds. Raises OSError or ValueError; the old keys stay then."""
+        """May block for seconds. Raises OSError or ValueError, and then keeps the old keys."""
         self._read_at, self._missed = self._clock(), False
         if self.published:
             try:
@@ -67,56 +67,21 @@ class IssuerKeys:
             found = jwt.PyJWKSet.from_dict(json.loads(text)).keys
         except (jwt.PyJWTError, AttributeError) as error:
             raise ValueError(f"{self._source} is no set of public keys (JWKS): {error}") from error
-        # A secret key would let everybody who can read the set make tokens.
+        # A symmetric key would let anyone who can read the set forge tokens.
         self._keys = {key.key_id: key for key in found if key.key_type != "oct"}
 
-
-class Issuers:
-    """All sets of keys, kept while the file of the gateway changes."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._known: dict[tuple[str, Path], IssuerKeys] = {}
-
-    def keys(self, source: str, folder: Path) -> IssuerKeys:
-        """Raises OSError or ValueError for a file. A URL that does not answer is tried again later."""
-        keys = self._known.get((source, folder)) or IssuerKeys(source, folder, self._clock)
-        if keys.published and (source, folder) in self._known:
-            return keys
-        try:
-            keys.read()
-        except (OSError, ValueError) as error:
-            if not keys.published:
-                raise
-            logger.warning("the keys at %s cannot be read: %s; trying again", source, error)
-        self._known[source, folder] = keys
-        return keys
-
-    @property
-    def due(self) -> bool:
-        return any(keys.due for keys in self._known.values())
-
     def renew(self) -> None:
-        """Read those again that are due. May take seconds."""
-        for keys in list(self._known.values()):
-            if keys.due:
-                try:
-                    keys.read()
-                except (OSError, ValueError) as error:
-                    logger.warning("keys for tokens cannot be read: %s; the old ones stay", error)
+        """As `read`, but only logs a fault."""
+        try:
+            self.read()
+        except (OSError, ValueError) as error:
+            logger.warning("the keys at %s cannot be read: %s; any old ones stay; trying again", self._source, error)
 
-
-class TokenCheck:
-    def __init__(self, rules: TokenRules, keys: IssuerKeys) -> None:
-        self._rules = rules
-        self._keys = keys
-
-    def check(self, token: bytes) -> Mapping[str, Any] | str:
+    def check(self, token: bytes, rules: TokenRules) -> Mapping[str, Any] | str:
         """The claims of the token, or what is wrong with it."""
-        rules = self._rules
         try:
             ident = jwt.get_unverified_header(token).get("kid")
-            key = self._keys.find(ident)
+            key = self._find(ident)
             if key is None:
                 return "its key is not one of the issuer's"
             claims: Mapping[str, Any] = jwt.decode(

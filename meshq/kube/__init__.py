@@ -1,1 +1,1 @@
-"""What meshq does with manifests of Kubernetes: it puts sidecars into pods."""
+"""Kubernetes manifests: sidecar injection, broker permissions for services, and meshq's own programs."""

@@ -1,5 +1,4 @@
-"""What the webhook answers Kubernetes for a pod that is to be made: the changes that put a sidecar into it, as `meshq inject` would put
-it into the manifest."""
+"""The webhook's answer for a new pod: a patch that adds the same sidecar as `meshq inject`."""
 
 import json
 import re
@@ -53,13 +52,14 @@ def _decide(pod: dict[str, Any], choice: SidecarChoice) -> dict[str, Any]:
 
 
 def _speaks_of_mesh(metadata: dict[str, Any]) -> bool:
-    """Such a pod would be of no use without a sidecar; of others in the namespace nobody may have thought."""
+    """A pod with meshq labels or annotations is useless without a sidecar. Others may just share the namespace."""
     return any(key.startswith(PREFIX) for field in ("labels", "annotations") for key in metadata.get(field) or ())
 
 
 def workload(pod: dict[str, Any]) -> Workload:
-    """Whose pod this is, as its manifest would have it: Kubernetes puts a ReplicaSet between a Deployment and its pods, and a Job between
-    a CronJob and its, and adds to their names."""
+    """The workload that owns the pod. Kubernetes puts a ReplicaSet between a Deployment and its pods, and a Job between
+    a CronJob and its pods, each with a suffix on the name.
+    """
     metadata = pod["metadata"]
     owner = next((each for each in metadata.get("ownerReferences") or () if each.get("controller")), None)
     if owner is None:
@@ -68,12 +68,12 @@ def workload(pod: dict[str, Any]) -> Workload:
     template = (metadata.get("labels") or {}).get("pod-template-hash")
     if kind == "ReplicaSet" and template and name.endswith(f"-{template}"):
         return Workload("Deployment", name.removesuffix(f"-{template}"))
-    scheduled = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the minute, since 1970
+    scheduled = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the suffix is minutes since 1970
     return Workload("CronJob", scheduled[1]) if scheduled else Workload(kind, name)
 
 
 def changes(old: dict[str, Any], new: dict[str, Any], path: str = "") -> Iterator[dict[str, Any]]:
-    """A JSON Patch (RFC 6902) from one to the other. Lists are replaced as a whole."""
+    """A JSON Patch (RFC 6902) from `old` to `new`. Lists are replaced as a whole."""
     for name in {**old, **new}:
         at = f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
         if name not in new:

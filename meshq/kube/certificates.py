@@ -1,7 +1,7 @@
-"""The webhook's own certificates: an authority that all its replicas share, and a certificate of it for each of them.
+"""The webhook's own certificates: one authority shared by all replicas, which signs a certificate for each.
 
-The Kubernetes API server trusts the authorities that the webhook's registration names. A new authority is named there long before it
-signs anything, and an old one until it ends, so that at no time anybody shows a certificate that the API server does not know.
+The API server trusts the authorities listed in the webhook's registration. A new authority is listed long before it
+signs anything, and an old one until it expires, so no replica ever presents a certificate that is not trusted.
 """
 
 import re
@@ -17,9 +17,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 AUTHORITY_LIFE = timedelta(days=730)
 LIFE = timedelta(days=90)
 SKEW = timedelta(hours=1)
-"""How far behind ours the clock of an API server may be: a certificate is good from that long before it was made."""
+"""How far an API server's clock may lag. Certificates are backdated by this much."""
 KNOWN = timedelta(hours=1)
-"""After that time every API server has read the registration."""
+"""The time within which every API server has read a changed registration."""
 
 
 class Pem(NamedTuple):
@@ -42,13 +42,13 @@ class Issued(NamedTuple):
         return self.cert.not_valid_before_utc + SKEW
 
     def is_old(self, now: datetime) -> bool:
-        """Less than a third of its life is left: time to make the next one."""
+        """Whether less than a third of its lifetime is left, so that it is due for renewal."""
         end = self.cert.not_valid_after_utc
         return now > end - (end - self.made_at) / 3
 
 
 def authorities(found: Sequence[Issued], now: datetime) -> list[Issued]:
-    """Those that should be there, the newest last, where there are `found`."""
+    """The unexpired authorities in `found`, plus a new one if the last is due for renewal. The newest comes last."""
     alive = [each for each in found if each.cert.not_valid_after_utc > now]
     if not alive or alive[-1].is_old(now):
         alive.append(_issue(f"meshq webhook {now:%Y-%m-%d}", now, AUTHORITY_LIFE))
@@ -61,18 +61,18 @@ def signer(found: Sequence[Issued], now: datetime) -> Issued:
 
 
 def certificate(authority: Issued, host: str, now: datetime) -> Issued:
-    """For the server that is reached as `host`."""
+    """A server certificate for `host`."""
     return _issue(host, now, LIFE, authority)
 
 
 def life(cert: bytes) -> tuple[datetime, datetime]:
-    """When the first certificate of a PEM file begins and ends. Raises ValueError."""
+    """The validity period of the first certificate in a PEM file. Raises ValueError."""
     found = x509.load_pem_x509_certificate(cert)
     return found.not_valid_before_utc, found.not_valid_after_utc
 
 
 def _issue(name: str, now: datetime, life: timedelta, by: Issued | None = None) -> Issued:
-    """Without `by` it is an authority itself."""
+    """Issues a self-signed authority if `by` is None."""
     key = ec.generate_private_key(ec.SECP256R1())
     signing = key if by is None else by.key
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
@@ -100,13 +100,13 @@ CERTS, KEYS = "ca.crt", "ca.key"
 
 
 def in_secret(found: Sequence[Issued]) -> dict[str, bytes]:
-    """What the Secret holds of authorities."""
+    """The authorities as values of the Secret."""
     pairs = [each.pem for each in found]
     return {CERTS: b"".join(pair.cert for pair in pairs), KEYS: b"".join(pair.key for pair in pairs)}
 
 
 def from_secret(values: Mapping[str, bytes]) -> list[Issued]:
-    """Nothing where somebody has emptied it, or written something else into it."""
+    """[] if the Secret is empty or holds something else."""
     keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", values.get(KEYS, b""), re.DOTALL)
     try:
         certs = x509.load_pem_x509_certificates(values.get(CERTS, b""))

@@ -1,30 +1,31 @@
-"""Is a Kubernetes cluster fit for a mesh, and does every pod have the sidecar that it should have? From what the API server says to
-sentences for people: pure."""
+"""Checks that a Kubernetes cluster can run a mesh, and that every pod that should have a sidecar has one. Turns the API
+server's answers into findings, without I/O.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from meshq.core.findings import Finding, Health, lasting, numbers_of, some, unless
 from meshq.kube.pod import INJECTED, is_disabled
 
 SIDECARS_SINCE = (1, 29)
-"""The first version that has sidecars which end after the app."""
+"""The first version with native sidecars, which stop after the app."""
 STUCK = timedelta(minutes=2)
 LOOPS = "CrashLoopBackOff"
 
 Object = Mapping[str, Any]
-"""As the API server's JSON has it."""
+"""A resource in the API server's JSON."""
 
 
 class Trial(NamedTuple):
-    """What became of a pod that was only tried."""
+    """The result of creating a pod in a dry run."""
 
     sidecar: str
-    """The version of the sidecar that it got; "" for none."""
+    """The version of the injected sidecar; "" for none."""
     why: str
-    """What the API server said against it."""
+    """The API server's objection."""
 
 
 class ClusterFacts(NamedTuple):
@@ -35,13 +36,13 @@ class ClusterFacts(NamedTuple):
     trial: Trial | None
     """None where there is no webhook."""
     trusted_until: datetime | None
-    """When the last authority of the webhook's certificates ends."""
+    """When the webhook's last certificate authority expires."""
     programs: list[Object]
     """Pods of `meshq install`."""
     members: list[Object]
     """Pods with a sidecar."""
     others: list[Object]
-    """Pods that should have one and have none."""
+    """Pods that should have a sidecar but have none."""
 
 
 def left_out(webhook: Object | None) -> set[str]:
@@ -66,7 +67,7 @@ def of_version(version: Object) -> Finding:
 
 
 def of_rights(allowed: Mapping[str, bool]) -> Finding:
-    """By the resource that is to be created."""
+    """`allowed` maps each resource to whether the user may create it."""
     missing = [resource for resource, may in allowed.items() if not may]
     hint = (
         f"ask an administrator to install it; `kubectl auth can-i create {missing[0] if missing else ''}` says the same"
@@ -133,13 +134,13 @@ def _of_members(pods: list[Object], now: datetime) -> Iterator[Finding]:
         Finding(Health.WARNING, f"sidecars differ: {counted}", "finish the upgrade: docs/upgrading.md"),
     )
     loops = [(pod, name) for pod in pods for name, state in _states(pod) if state.get("reason") == LOOPS]
-    hint = f"{_kubectl([pod for pod, _ in loops], 'logs')} -c {loops[0][1] if loops else ''} --previous"
+    looping = [pod for pod, _ in loops]
+    hint = f"{_kubectl(looping, 'logs')} -c {loops[0][1] if loops else ''} --previous"
     yield unless(
         loops,
         "no container restarts again and again",
-        Finding(Health.BAD, f"containers restart again and again: {_names(pod for pod, _ in loops)}", hint),
+        Finding(Health.BAD, f"containers restart again and again: {_names(looping)}", hint),
     )
-    looping = [pod for pod, _ in loops]
     stuck = [pod for pod in pods if pod not in looping and _is_stuck(pod, now)]
     if stuck:
         hint = (
@@ -152,7 +153,7 @@ def _of_members(pods: list[Object], now: datetime) -> Iterator[Finding]:
 
 
 def _states(pod: Object) -> Iterator[tuple[str, Object]]:
-    """Each container that waits, and for what."""
+    """Yields each container's name and its `waiting` state; {} if it is not waiting."""
     status = pod.get("status") or {}
     for each in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
         yield each["name"], (each.get("state") or {}).get("waiting") or {}
@@ -168,12 +169,12 @@ def _is_ready(pod: Object) -> bool:
 
 
 def _is_stuck(pod: Object, now: datetime) -> bool:
-    made = datetime.strptime(pod["metadata"]["creationTimestamp"], "%Y-%m-%dT%H:%M:%SZ").replace(tzinfo=UTC)
+    made = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
     return pod.get("status", {}).get("phase") == "Pending" and made < now - STUCK
 
 
 def _on_node(pod: Object) -> bool:
-    """On the network of its node, where it can have no sidecar."""
+    """A pod on the host network cannot have a sidecar."""
     return bool(pod["spec"].get("hostNetwork"))
 
 
@@ -186,5 +187,5 @@ def _namespace(pods: list[Object]) -> str:
 
 
 def _kubectl(pods: list[Object], what: str) -> str:
-    """A command for the first."""
+    """A command for the first pod."""
     return f"kubectl -n {_namespace(pods)} {what} {pods[0]['metadata']['name']}" if pods else ""

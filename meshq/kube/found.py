@@ -1,4 +1,4 @@
-"""What a pod's manifest says of the app in it: the service, its version, its port."""
+"""Finds the service, the version and the port of an app in its pod's manifest."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -16,9 +16,9 @@ _TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
 
 class Found(NamedTuple):
     value: str
-    """"" for nothing."""
+    """Empty if nothing was found."""
     where: str
-    """What said so, for people; "" where an annotation did."""
+    """Where the value came from, for display; "" for an annotation."""
 
     def __str__(self) -> str:
         return f"{self.value} ({self.where})" if self.where else self.value
@@ -31,7 +31,7 @@ class Port(NamedTuple):
 
 
 def service(labels: Mapping[str, Any], workload: str) -> Found:
-    """Value "" where neither the labels nor the workload's name can name a service."""
+    """The value is "" if neither a label nor the workload's name is a valid service name."""
     for label in SERVICE_LABELS:
         if _names_service(str(labels.get(label, ""))):
             return Found(str(labels[label]), f"label {label}")
@@ -47,14 +47,13 @@ def _names_service(text: str) -> bool:
 
 
 def version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) -> Found:
-    """By SemVer; labels may say less, such as v2."""
+    """A full SemVer version. Labels may be shorter, such as `v2`."""
     for label in VERSION_LABELS:
-        text = _semver(str(labels.get(label, "")))
-        if text:
+        if text := _semver(str(labels.get(label, ""))):
             return Found(text, f"label {label}")
     tag = _TAG.fullmatch(str(containers[0].get("image", ""))) if containers else None
-    if tag and _semver(tag[1]):
-        return Found(_semver(tag[1]), "the image's tag")
+    if tag and (text := _semver(tag[1])):
+        return Found(text, "the image's tag")
     return Found(FIRST_VERSION, "no label says another")
 
 
@@ -70,7 +69,7 @@ def _semver(text: str) -> str:
 
 
 def port(containers: list[dict[str, Any]]) -> Port | None:
-    """The first that is called http, else the first."""
+    """The first TCP port whose name starts with `http` (but not `https`) or `web`, else the first TCP port."""
     ports = list(_ports(containers))
     named = [port for port in ports if re.match(r"http(?!s)|web", port.name)]
     return next(iter([*named, *ports]), None)
@@ -84,9 +83,9 @@ def _ports(containers: list[dict[str, Any]]) -> Iterator[Port]:
                 yield Port(number, str(entry.get("name") or ""), container)
 
 
-def health(app: Port) -> Found:
-    """The path that the kubelet asks, where it asks the app's port in plain HTTP."""
+def health(app: Port) -> str:
+    """The path of the readiness probe, if it probes the app's port over plain HTTP; else ""."""
     asked = (app.container.get("readinessProbe") or {}).get("httpGet") or {}
     if asked.get("port") in (app.number, app.name or None) and asked.get("scheme", "HTTP") == "HTTP":
-        return Found(str(asked.get("path") or "/"), "its readiness probe")
-    return Found("", "")
+        return str(asked.get("path") or "/")
+    return ""

@@ -1,4 +1,4 @@
-"""Sidecars for all pods that a file of manifests makes, whatever makes them: `meshq inject` and `meshq uninject`."""
+"""Sidecars for the pods of all workloads in a file of manifests: `meshq inject` and `meshq uninject`."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -19,13 +19,13 @@ TEMPLATES: dict[str, tuple[str, ...]] = {
     "Job": _TEMPLATE,
     "CronJob": ("spec", "jobTemplate", *_TEMPLATE),
 }
-"""Where in each the pod is."""
+"""Kind -> the path to its pod template."""
 GROUPS = frozenset(["", "apps", "batch", "extensions"])
-"""Other groups have kinds of these names too, with other things in them."""
+"""The API groups of TEMPLATES. Other groups reuse these kind names for different schemas."""
 
 
 class Told(NamedTuple):
-    """What became of one workload."""
+    """One sentence about one workload."""
 
     name: str
     """Such as deployment/orders."""
@@ -39,12 +39,12 @@ class Result(NamedTuple):
 
 
 def inject(text: str, choice: SidecarChoice) -> Result:
-    """A sidecar that is there already is made anew. Workloads that can have none stay as they are. Raises NotYaml."""
+    """Replaces existing sidecars. Leaves workloads that cannot have one unchanged. Raises NotYaml."""
     manifest = Manifest(text)
     told: list[Told] = []
     services: dict[tuple[str, int], str] = {}
-    for resource, whole, template in _pods(manifest):
-        name = _name(whole)
+    for resource, template in _pods(manifest):
+        whole, name = resource.value, _name(resource)
         if is_disabled(template):
             told.append(Told(name, f"left as it is: annotation {INJECT}"))
             continue
@@ -76,32 +76,29 @@ def uninject(text: str) -> Result:
     """Raises NotYaml."""
     manifest = Manifest(text)
     told: list[Told] = []
-    for resource, whole, template in _pods(manifest):
+    for resource, template in _pods(manifest):
         if is_injected(template):
-            manifest.change(resource, _with(whole, TEMPLATES[resource.kind], out_of_pod(template)))
-            told.append(Told(_name(whole), "uninjected"))
+            manifest.change(resource, _with(resource.value, TEMPLATES[resource.kind], out_of_pod(template)))
+            told.append(Told(_name(resource), "uninjected"))
     return Result(manifest.written(), told)
 
 
-def _pods(manifest: Manifest) -> Iterator[tuple[Resource, dict[str, Any], dict[str, Any]]]:
-    """Each resource that makes pods, its value, and the pod template in it."""
-    for resource in manifest.resources():
-        if resource.kind not in TEMPLATES:
-            continue
-        whole = resource.value
-        template: Any = whole
+def _pods(manifest: Manifest) -> Iterator[tuple[Resource, dict[str, Any]]]:
+    """Each resource that makes pods, and the pod template in it."""
+    for resource in manifest.resources(TEMPLATES):
+        template: Any = resource.value
         for name in TEMPLATES[resource.kind]:
             template = template.get(name) if isinstance(template, dict) else None
-        group, slash, _ = str(whole.get("apiVersion", "")).partition("/")
+        group, slash, _ = str(resource.value.get("apiVersion", "")).partition("/")
         if isinstance(template, dict) and (group if slash else "") in GROUPS:
-            yield resource, whole, template
+            yield resource, template
 
 
 def _with(whole: dict[str, Any], path: tuple[str, ...], template: dict[str, Any]) -> dict[str, Any]:
     return {**whole, path[0]: _with(whole[path[0]], path[1:], template)} if path else template
 
 
-def _name(whole: dict[str, Any]) -> str:
-    metadata = whole.get("metadata") or {}
+def _name(resource: Resource) -> str:
+    metadata = resource.value.get("metadata") or {}
     name = metadata.get("name") or f"{metadata.get('generateName', '')}..."
-    return f"{str(whole['kind']).lower()}/{name}"
+    return f"{resource.kind.lower()}/{name}"

@@ -1,7 +1,7 @@
-"""The manifests of meshq itself, from the Helm chart beside this file: `meshq install` prints what `helm template` would.
+"""Renders the Helm chart beside this file, so that `meshq install` prints the same as `helm template`.
 
-For that the chart keeps to a small part of Helm's language, which is all that is known here: values as they are, `toJson` or `indent 4`, and
-`if`, `else`, `range` and `end` alone on their lines. A `range` holds one line, in which `.` is the item.
+The chart keeps to the subset of Helm's language that is implemented here: plain values, `toJson`, `indent 4`, and `if`,
+`else`, `range` and `end` alone on their lines. A `range` holds one line, in which `.` is the item.
 """
 
 import json
@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from meshq.settings import BadSettings, SettingFault
 
 if TYPE_CHECKING:
     from jsonschema import ValidationError
@@ -20,16 +22,8 @@ _BLOCK = re.compile(r" *\{\{- (if|else|range|end)(?: (not ))?(?: ?(\.\S+))? \}\}
 _VALUE = re.compile(r"\{\{ (toJson |indent 4 )?(?:\(\.Files\.Get \"(\S+)\"\)|(\.[\w.]*)) \}\}")
 
 
-class BadValues(ValueError):
-    """Everything that is wrong with them."""
-
-    def __init__(self, faults: Sequence[str]) -> None:
-        super().__init__("; ".join(faults))
-        self.faults = tuple(faults)
-
-
 def manifests(namespace: str, *given: Mapping[str, Any]) -> str:
-    """YAML documents. `given` are values in the place of the usual ones, the last ones first. Raises BadValues."""
+    """YAML documents. `given` overrides the default values; the last one wins. Raises BadSettings."""
     chart = _read("Chart.yaml")
     known = {
         "Values": values(*given),
@@ -41,19 +35,19 @@ def manifests(namespace: str, *given: Mapping[str, Any]) -> str:
 
 
 def values(*given: Mapping[str, Any]) -> dict[str, Any]:
-    """All of them, checked by the chart's schema. Raises BadValues."""
+    """All values, checked by the chart's schema. Raises BadSettings."""
     from jsonschema import Draft7Validator
 
     found = reduce(_merged, given, _read("values.yaml"))
     schema = json.loads((CHART / "values.schema.json").read_text("utf-8"))
     errors = sorted(Draft7Validator(schema).iter_errors(found), key=lambda error: error.json_path)
     if errors:
-        raise BadValues([f"{error.json_path[2:] or 'values'}: {_said(error)}" for error in errors])
+        raise BadSettings([SettingFault(error.json_path[2:] or "values", _said(error)) for error in errors])
     return found
 
 
 def _said(error: "ValidationError") -> str:
-    """Without the value where it may have a password in it."""
+    """Prefers the schema's example to the validator's message, which quotes the value and so may show a password."""
     examples = error.schema.get("examples")
     return f"give something such as {examples[0]}" if examples else error.message
 
@@ -66,7 +60,7 @@ def _read(name: str) -> dict[str, Any]:
 
 
 def _merged(usual: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """As Helm does it: maps are joined, null takes a value out, all else replaces."""
+    """Merges as Helm does: maps are merged, null removes a key, and any other value replaces the default."""
     found = dict(usual)
     for name, value in given.items():
         if value is None:

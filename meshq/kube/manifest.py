@@ -1,12 +1,12 @@
-"""YAML and JSON as their authors wrote them: what changes is put in or taken out where it stands, and every other byte stays.
+"""Edits YAML and JSON in place, so that every other byte stays as its author wrote it.
 
-A writer of YAML could not do that: it has one way to indent, to fold and to space. So the parser only says where everything is. The
-text between the places that change is never looked at.
+A YAML emitter would impose its own indentation, folding and spacing. So the parser only supplies positions, and the
+text between the edits is copied unchanged.
 """
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import yaml
@@ -31,7 +31,7 @@ class NotYaml(ValueError):
 
 
 class WrittenElsewhere(ValueError):
-    """What should change is an alias, or comes in by a `<<`: a change where it is written would reach others too."""
+    """The value is an alias or comes from a `<<` merge. Changing it at its anchor would change other values too."""
 
 
 class Resource(NamedTuple):
@@ -39,12 +39,7 @@ class Resource(NamedTuple):
 
     node: MappingNode
     kind: str
-    """Such as Deployment; "" where there is none."""
-
-    @property
-    def value(self) -> dict[str, Any]:
-        found: dict[str, Any] = _value(self.node)
-        return found
+    value: dict[str, Any]
 
 
 class _Edit(NamedTuple):
@@ -52,7 +47,7 @@ class _Edit(NamedTuple):
     end: int
     text: str
     column: int = 0
-    """Of what is put in at the start of a line: what stands deeper belongs to what came before, so it goes first."""
+    """The indentation of new lines. At one position deeper lines go first, because they belong to the text above."""
 
 
 class Manifest:
@@ -68,7 +63,7 @@ class Manifest:
         self._text = text + self._newline if self._unended else text
         listed = _LIST.search(text)
         self._dash = max(0, len(listed[2]) - len(listed[1])) if listed else 0
-        """How much further in than its key a list stands."""
+        """How far this file indents a list relative to its key."""
         self._edits: list[_Edit] = []
         try:
             self._documents = list(yaml.compose_all(text, _Loader))
@@ -78,12 +73,12 @@ class Manifest:
         except (yaml.YAMLError, RecursionError) as error:
             raise NotYaml(str(error)) from error
 
-    def resources(self) -> Iterator[Resource]:
+    def resources(self, kinds: Container[str]) -> Iterator[Resource]:
         for document in self._documents:
-            yield from _resources(document)
+            yield from _resources(document, kinds)
 
     def change(self, resource: Resource, new: dict[str, Any]) -> None:
-        """Let `resource` mean `new`. Raises WrittenElsewhere, and has then changed nothing."""
+        """Edits `resource` so that it parses as `new`. Raises WrittenElsewhere, in which case nothing is changed."""
         before = len(self._edits)
         try:
             self._change(resource.node, resource.value, new)
@@ -92,7 +87,7 @@ class Manifest:
             raise
 
     def written(self) -> str:
-        """With all changes."""
+        """The text with all edits applied."""
         pieces, at = [], 0
         for edit in sorted(self._edits, key=lambda edit: (edit.start, -edit.column)):
             pieces += [self._text[at : edit.start], edit.text]
@@ -113,9 +108,8 @@ class Manifest:
     def _change_map(self, node: MappingNode, old: dict[str, Any], new: dict[str, Any]) -> None:
         at = {key.value: n for n, (key, _) in enumerate(node.value)}
         changed = [name for name in old if name not in new or old[name] != new[name]]
-        if any(name not in at for name in changed):
-            name = next(name for name in changed if name not in at)
-            raise WrittenElsewhere(f"{name} comes in by a `<<`: write it out where it is needed")
+        if merged := [name for name in changed if name not in at]:
+            raise WrittenElsewhere(f"{merged[0]} comes in by a `<<`: write it out where it is needed")
         self._remove(node, {at[name] for name in changed if name not in new})
         for name in changed:
             if name in new:
@@ -124,7 +118,7 @@ class Manifest:
                     raise WrittenElsewhere(f"{name} is an alias: write out what it means")
                 below = self._next_line(key.end_mark.index)
                 if value.start_mark.index == value.end_mark.index and not node.flow_style:
-                    self._insert(below, _nested(new[name], self._dash), _column(key))
+                    self._insert(below, _nested(new[name], self._dash), key.start_mark.column)
                 elif new[name] is None and isinstance(value, Branch) and not value.flow_style:
                     self._edits.append(_Edit(below, self._next_line(self._end(value, 0)), ""))
                 else:
@@ -133,7 +127,7 @@ class Manifest:
             self._add(node, following, {name: new[name] for name in names})
 
     def _change_list(self, node: SequenceNode, old: list[Any], new: list[Any]) -> None:
-        """Items are the same if they have the same name; those that stay keep their order."""
+        """Items are matched by name; those that stay keep their order."""
         at = {name: n for n, name in enumerate(_names(old))}
         wanted = dict(zip(_names(new), new, strict=True))
         self._remove(node, {n for name, n in at.items() if name not in wanted})
@@ -148,7 +142,7 @@ class Manifest:
     # --- in the text --------------------------------------------------------------------------------------------------------
 
     def _add(self, node: Branch, following: int | None, more: dict[str, Any] | list[Any]) -> None:
-        """Put `more` before the child with the number `following`, or at the end."""
+        """Inserts `more` before the child at index `following`, or at the end if that is None."""
         spans = self._spans(node)
         if node.flow_style or not spans:
             text = self._inline(more)[1:-1]
@@ -160,12 +154,12 @@ class Manifest:
                 at, text = spans[following][0], f"{text}, "
             self._edits.append(_Edit(at, at, text))
             return
-        column = self._column_of(spans[0][0])
+        column = len(self._before(spans[0][0]))
         at = self._next_line(spans[-1][1])
         if following is not None and not self._before(spans[following][0]).strip():
             at = self._line(spans[following][0])
             while self._text[self._line(at - 1) : at].lstrip().startswith("#") and at:
-                at = self._line(at - 1)  # a comment belongs to what stands below it
+                at = self._line(at - 1)  # a comment belongs to the entry below it
         self._insert(at, _lines(more, self._dash), column)
 
     def _inline(self, value: Any) -> str:
@@ -194,7 +188,7 @@ class Manifest:
             self._edits.append(_Edit(start, end, ""))
 
     def _spans(self, node: Branch) -> list[tuple[int, int]]:
-        """From where to where each entry or item stands; an item in a block from its dash on."""
+        """The start and end offset of each entry or item. A block item starts at its dash."""
         spans: list[tuple[int, int]] = []
         for child in node.value:
             if isinstance(node, MappingNode):
@@ -209,26 +203,23 @@ class Manifest:
         return spans
 
     def _end(self, node: Node, before: int) -> int:
-        """Where the text of `node` ends. It stands behind `before`, where what is an alias was written earlier."""
+        """The end offset of `node`, whose text starts after `before`. A node that starts earlier is an alias."""
         if node.start_mark.index < before:
             alias = _ALIAS.match(self._text, before)
             assert alias is not None
             return alias.end()
         end: int = node.end_mark.index
         if isinstance(node, ScalarNode) and node.style in ("|", ">"):
-            # The parser counts the empty lines below it as its own, which they are only where it keeps them (`|+`).
+            # The parser includes trailing blank lines, which belong to the scalar only with `|+` or `>+`.
             text = self._text[node.start_mark.index : end]
-            return (
-                end - 1
-                if "+" in text.partition("\n")[0] and text.endswith("\n")
-                else end - len(text) + len(text.rstrip())
-            )
+            keeps_blank_lines = "+" in text.partition("\n")[0] and text.endswith("\n")
+            return end - 1 if keeps_blank_lines else end - len(text) + len(text.rstrip())
         if isinstance(node, Branch) and node.value and not node.flow_style:
             return self._spans(node)[-1][1]
         return end
 
     def _line(self, at: int) -> int:
-        """Where the line of `at` begins."""
+        """The offset of the line that contains `at`."""
         return self._text.rfind("\n", 0, max(at, 0)) + 1
 
     def _next_line(self, at: int) -> int:
@@ -237,11 +228,8 @@ class Manifest:
     def _before(self, at: int) -> str:
         return self._text[self._line(at) : at]
 
-    def _column_of(self, at: int) -> int:
-        return at - self._line(at)
 
-
-def _resources(node: Node) -> Iterator[Resource]:
+def _resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
     if not isinstance(node, MappingNode):
         return
     top = {key.value: value for key, value in node.value if isinstance(key, ScalarNode)}
@@ -249,13 +237,13 @@ def _resources(node: Node) -> Iterator[Resource]:
     name = str(kind.value) if isinstance(kind, ScalarNode) else ""
     if name.endswith("List") and isinstance(items, SequenceNode):
         for item in items.value:
-            yield from _resources(item)
-    else:
-        yield Resource(node, name)
+            yield from _resources(item, kinds)
+    elif name in kinds:
+        yield Resource(node, name, _value(node))
 
 
 def _value(node: Node) -> Any:
-    """As Kubernetes reads it: all keys are text."""
+    """The node's value as Kubernetes reads it: all keys are strings."""
     if isinstance(node, MappingNode):
         found: dict[str, Any] = {}
         for key, value in node.value:
@@ -279,7 +267,7 @@ def _value(node: Node) -> Any:
 
 
 def _names(items: list[Any]) -> list[tuple[str, int]]:
-    """What each is called, or else all of it; with a number, because Kubernetes alone forbids two of one name."""
+    """A key for each item: its name or else its JSON, plus a counter, because YAML allows duplicate names."""
     found: list[tuple[str, int]] = []
     for item in items:
         name = str(item["name"]) if isinstance(item, dict) and "name" in item else _json(item)
@@ -288,7 +276,7 @@ def _names(items: list[Any]) -> list[tuple[str, int]]:
 
 
 def _added(new: Iterable[Name], at: Mapping[Name, int]) -> Iterable[tuple[int | None, list[Name]]]:
-    """Those of `new` that are not in `at`, each run of them with the number of the next that is."""
+    """The runs of names in `new` that `at` lacks, each with the index of the known name that follows it."""
     run: list[Name] = []
     for name in new:
         if name not in at:
@@ -300,15 +288,11 @@ def _added(new: Iterable[Name], at: Mapping[Name, int]) -> Iterable[tuple[int | 
         yield None, run
 
 
-def _column(node: Node) -> int:
-    return int(node.start_mark.column)
-
-
 # --- new text ---------------------------------------------------------------------------------------------------------------
 
 
 def _lines(value: Any, dash: int) -> list[str]:
-    """Of a map or list that is not empty."""
+    """The block-style lines of a non-empty map or list."""
     lines: list[str] = []
     if isinstance(value, list):
         for item in value:
@@ -324,7 +308,7 @@ def _lines(value: Any, dash: int) -> list[str]:
 
 
 def _nested(value: Any, dash: int) -> list[str]:
-    """`value` below its key."""
+    """The lines of `value`, indented to go below its key."""
     further = " " * (dash if isinstance(value, list) else 2)
     return [further + line for line in _lines(value, dash)]
 

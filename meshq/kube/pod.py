@@ -1,7 +1,7 @@
-"""A pod with a sidecar, and without it again: from the pod template of a manifest, in plain values, to the one that should stand there.
+"""Adds a sidecar to a pod template, and removes it again. Templates are plain dicts.
 
-What was put in is known by its names. The annotation `meshq.io/kept` names what looks like ours and was there before: fields that
-stood there empty above all, so that taking the sidecar out gives back the very manifest that it was put into.
+`uninject` recognises the added parts by name. The annotation `meshq.io/kept` lists the parts that look added but were
+there before, mostly empty fields, so that `uninject` restores exactly the original manifest.
 """
 
 import re
@@ -24,13 +24,13 @@ SETTINGS = "/etc/meshq"
 FILE = "sidecar.yaml"
 UNPRIVILEGED = "net.ipv4.ip_unprivileged_port_start"
 NULL = "=null"
-"""Behind the name of a field that was there without a value."""
+"""In `meshq.io/kept`, the suffix of a field that was null."""
 DRAINED = "/drained?timeout="
 
 USUAL_GRACE = 30
-"""Seconds that Kubernetes gives a pod to end."""
+"""The default `terminationGracePeriodSeconds`."""
 AFTER_DRAIN = 5
-"""Seconds of these that the app and the sidecar have once nothing is in flight any more."""
+"""Seconds of the grace period reserved for the app and the sidecar to exit after draining."""
 USER = 65532
 
 OPTIONS = {
@@ -47,23 +47,23 @@ DEFAULTS = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sid
 
 
 class NotInjected(ValueError):
-    """This pod can have no sidecar as it is; the message says why, and what to do."""
+    """The pod cannot have a sidecar as it is; the message says why and what to do."""
 
 
 class SidecarChoice(NamedTuple):
-    """What holds for all pods that do not say otherwise."""
+    """The defaults for all pods."""
 
     image: str = f"meshq-sidecar:{__version__}"
     native: bool = True
-    """The sidecar is an init container that restarts: Kubernetes 1.29 and later."""
+    """Whether the sidecar is a restartable init container, which needs Kubernetes 1.29 or later."""
 
 
 class Workload(NamedTuple):
-    """Whose pods these are."""
+    """The owner of pods."""
 
     kind: str
     name: str
-    """"" where Kubernetes makes one."""
+    """Empty if Kubernetes generates the name."""
 
 
 class Injected(NamedTuple):
@@ -79,7 +79,7 @@ def is_injected(template: dict[str, Any]) -> bool:
 
 
 def is_disabled(template: dict[str, Any]) -> bool:
-    """By an annotation, or by a label as the webhook looks at them."""
+    """Whether an annotation or a label disables injection."""
     metadata = _map(template, "metadata")
     return any(
         str(_map(metadata, field).get(INJECT)).lower() in ("disabled", "false") for field in ("labels", "annotations")
@@ -90,37 +90,39 @@ def is_disabled(template: dict[str, Any]) -> bool:
 
 
 def inject(template: dict[str, Any], workload: Workload, choice: SidecarChoice) -> Injected:
-    """`template` has no sidecar. Raises NotInjected."""
+    """`template` must not have a sidecar yet. Raises NotInjected."""
     _check_form(template)
     _check(_map(template, "spec"), workload, choice)
-    wanted = _wanted(template, workload)
+    grace = template["spec"].get("terminationGracePeriodSeconds")
+    if not isinstance(grace, int):
+        grace = USUAL_GRACE
+    wanted = _wanted(template, workload, grace)
     new, warnings = _with_sidecar(template, wanted, choice)
-    grace = _grace(template)
     if grace <= AFTER_DRAIN:
-        warnings.append(f"terminationGracePeriodSeconds of {grace} leaves what runs no time to finish")
+        warnings.append(f"terminationGracePeriodSeconds of {grace} leaves running requests no time to finish")
     said = f"service {wanted.service}, version {wanted.version}, {wanted.port}, settings from Secret {wanted.secret}"
     return Injected(new, wanted.service.value, wanted.settings.service_version.major, said, warnings)
 
 
 class _Wanted(NamedTuple):
-    """The sidecar that the pod should have, by its annotations and by what else is in it."""
+    """The sidecar that the pod should have, by its annotations and the rest of its manifest."""
 
     service: found.Found
     version: found.Found
     port: str
-    """For people."""
+    """A description for the summary."""
     values: dict[str, str]
-    """The settings, by their field."""
+    """The settings, by field name."""
     settings: Settings
     options: dict[str, str]
-    """The annotations that are no settings."""
+    """The annotations that are not settings."""
 
     @property
     def secret(self) -> str:
         return self.options.get("secret", f"meshq-{self.service.value}")
 
 
-def _wanted(template: dict[str, Any], workload: Workload) -> _Wanted:
+def _wanted(template: dict[str, Any], workload: Workload, grace: int) -> _Wanted:
     """Raises NotInjected."""
     metadata, spec = _map(template, "metadata"), template["spec"]
     labels = _map(metadata, "labels")
@@ -131,7 +133,7 @@ def _wanted(template: dict[str, Any], workload: Workload) -> _Wanted:
             f"its label {SERVICE} is {labels[SERVICE]}, which should be {name.value}: leave the label out"
         )
     if not name.value:
-        raise NotInjected(f"nothing says what its service is called: give it the annotation {SERVICE}")
+        raise NotInjected(f"its service has no name: give it the annotation {SERVICE}")
     version = found.version(labels, spec["containers"])
     if "service_version" in given:
         version = found.Found(given["service_version"], "")
@@ -142,9 +144,8 @@ def _wanted(template: dict[str, Any], workload: Workload) -> _Wanted:
         values["workload"] = workload.name
     if port is not None:
         values["app_port"] = str(port.number)
-        if health := found.health(port).value:
+        if health := found.health(port):
             values["app_health"] = health
-    grace = _grace(template)
     values["drain_timeout"] = f"{max(1, grace - AFTER_DRAIN)}s"
     if "sidecar-memory-limit" in options:
         values["max_memory"] = str(_bytes(options["sidecar-memory-limit"]) // 2)
@@ -154,7 +155,7 @@ def _wanted(template: dict[str, Any], workload: Workload) -> _Wanted:
     settings = _checked(values)
     if "drain_timeout" in given and settings.drain_timeout >= grace:
         raise NotInjected(
-            f"it has {grace} s to end, and its sidecar takes up to {settings.drain_timeout:g} s to finish what runs: "
+            f"it has {grace} s to end, and its sidecar takes up to {settings.drain_timeout:g} s to drain: "
             f"set terminationGracePeriodSeconds to {settings.drain_timeout + AFTER_DRAIN:g}"
         )
     if port is not None:
@@ -165,7 +166,7 @@ def _wanted(template: dict[str, Any], workload: Workload) -> _Wanted:
 
 
 def _with_sidecar(template: dict[str, Any], wanted: _Wanted, choice: SidecarChoice) -> tuple[dict[str, Any], list[str]]:
-    """Returns what to warn of besides."""
+    """Returns the new template, and warnings."""
     new, settings = deepcopy(template), wanted.settings
     kept = [SERVICE] if SERVICE in _map(_map(template, "metadata"), "labels") else []
     metadata = _field(new, "metadata", {}, kept, before="spec")
@@ -196,14 +197,8 @@ def _with_sidecar(template: dict[str, Any], wanted: _Wanted, choice: SidecarChoi
     return new, warnings
 
 
-def _grace(template: dict[str, Any]) -> int:
-    """Seconds that the pod has to end."""
-    grace = template["spec"].get("terminationGracePeriodSeconds")
-    return grace if isinstance(grace, int) else USUAL_GRACE
-
-
 def _check_form(template: dict[str, Any]) -> None:
-    """Of what is read here; Kubernetes looks at all the rest."""
+    """Checks only the fields that are read here; Kubernetes checks the rest."""
     spec, metadata = template.get("spec"), template.get("metadata")
     for owner, names, kind in (
         (template, ("metadata", "spec"), dict),
@@ -216,7 +211,7 @@ def _check_form(template: dict[str, Any]) -> None:
             if value and not (
                 isinstance(value, kind) and (kind is dict or all(isinstance(each, dict) for each in value))
             ):
-                raise NotInjected(f"its {name} has not the form that Kubernetes knows")
+                raise NotInjected(f"its {name} does not have the form that Kubernetes expects")
 
 
 def _check(spec: dict[str, Any], workload: Workload, choice: SidecarChoice) -> None:
@@ -225,7 +220,7 @@ def _check(spec: dict[str, Any], workload: Workload, choice: SidecarChoice) -> N
     if spec.get("hostNetwork"):
         raise NotInjected(
             "it has the node's network (hostNetwork), where every pod of the node could use its sidecar, and their ports would "
-            f"meet. Take hostNetwork out, or leave the pod out of the mesh: annotation {INJECT}: disabled"
+            f"collide. Take hostNetwork out, or leave the pod out of the mesh: annotation {INJECT}: disabled"
         )
     named = {
         (kind, str(each.get("name")))
@@ -235,13 +230,11 @@ def _check(spec: dict[str, Any], workload: Workload, choice: SidecarChoice) -> N
     for kind, name in sorted(named & {("container", CONTAINER), ("volume", VOLUME), ("volume", OWN_SPOOL)}):
         raise NotInjected(f"it has a {kind} {name} that `meshq inject` did not make: take that one out")
     if not choice.native and workload.kind in ("Job", "CronJob"):
-        raise NotInjected(
-            "beside a sidecar of the classic form a Job never ends: it needs Kubernetes 1.29 and no --classic"
-        )
+        raise NotInjected("a Job with a classic sidecar never ends: it needs Kubernetes 1.29 and no --classic")
 
 
 def _annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
-    """Settings by their field, and the other options."""
+    """Returns the settings by field name, and the other options."""
     given: dict[str, str] = {}
     options: dict[str, str] = {}
     for key, value in annotations.items():
@@ -263,7 +256,7 @@ def _annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str,
 
 
 def _checked(values: dict[str, str]) -> Settings:
-    """By the sidecar's own rules. Files that it names are in the pod, and its URLs in the Secret."""
+    """Validates by the sidecar's own rules, except for TLS files (in the pod) and server URLs (in the Secret)."""
     stand_in = {"broker_url": "embedded:", "registry_url": "embedded:"}
     here = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:
@@ -273,37 +266,35 @@ def _checked(values: dict[str, str]) -> Settings:
 
 
 def _as_annotation(fault: SettingFault) -> str:
-    return f"annotation {PREFIX}{fault.name.removeprefix('MESHQ_').lower().replace('_', '-')}: {fault.message}"
+    return f"annotation {PREFIX}{fault.place.removeprefix('MESHQ_').lower().replace('_', '-')}: {fault.message}"
 
 
 def _variable(name: str) -> str:
-    """OpenTelemetry's have names of their own."""
+    """OpenTelemetry's variables have no `MESHQ_` prefix."""
     return name.upper() if name.startswith("otel_") else f"MESHQ_{name.upper()}"
 
 
 def _hooks(containers: list[dict[str, Any]], settings: Settings, kept: list[str]) -> list[str]:
-    """Every container of the app goes on until the last request is answered: others may need it for that. Returns what to warn of."""
+    """Adds preStop hooks that keep every app container running until the last request is answered. Returns warnings."""
+    path, port = f"{DRAINED}{settings.drain_timeout:g}s", settings.admin_port
     warnings = []
     for container in containers:
         name = str(container.get("name"))
-        if own := _map(container, "lifecycle").get("preStop"):
-            if _waits(own):
-                kept.append(f"preStop/{name}")
-                continue
+        own = _map(_map(container, "lifecycle"), "preStop")
+        if not own:
+            lifecycle = _field(container, "lifecycle", {}, kept, f"lifecycle/{name}")
+            lifecycle["preStop"] = {"httpGet": {"path": path, "port": port}}
+        elif _waits(own):
+            kept.append(f"preStop/{name}")
+        else:
             warnings.append(
-                f"container {name} keeps its own preStop hook; it should end only once port {settings.admin_port} has answered "
-                f"GET {DRAINED}{settings.drain_timeout:g}s"
+                f"container {name} keeps its own preStop hook; it should end only once port {port} has answered GET {path}"
             )
-            continue
-        lifecycle = _field(container, "lifecycle", {}, kept, f"lifecycle/{name}")
-        lifecycle["preStop"] = {
-            "httpGet": {"path": f"{DRAINED}{settings.drain_timeout:g}s", "port": settings.admin_port}
-        }
     return warnings
 
 
 def _ports(spec: dict[str, Any], settings: Settings, kept: list[str]) -> None:
-    """Ports below 1024 for a sidecar that is not root: by a sysctl that Kubernetes counts among the safe ones."""
+    """Lets the non-root sidecar bind ports below 1024, through a sysctl that Kubernetes considers safe."""
     least = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
     own = [each for each in _map(spec, "securityContext").get("sysctls") or () if each.get("name") == UNPRIVILEGED]
     for sysctl in own:
@@ -329,21 +320,16 @@ def _sidecar(wanted: _Wanted, choice: SidecarChoice) -> dict[str, Any]:
     lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": ["meshq-sidecar", "drain"]}}}
     if not choice.native:  # the kubelet starts the next container once this hook has ended
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
+    env: list[dict[str, Any]] = [{"name": _variable(name), "value": value} for name, value in values.items()]
+    if "instance" not in values:
+        env.append({"name": "MESHQ_INSTANCE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}})
     return {
         "name": CONTAINER,
         "image": options.get("sidecar-image", choice.image),
         **({"restartPolicy": "Always"} if choice.native else {}),
-        "env": [
-            *({"name": _variable(name), "value": value} for name, value in values.items()),
-            *(
-                [{"name": "MESHQ_INSTANCE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]
-                if "instance" not in values
-                else []
-            ),
-            {"name": "MESHQ_CONFIG", "value": f"{SETTINGS}/{FILE}"},
-        ],
+        "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS}/{FILE}"}],
         "ports": [{"name": "meshq-admin", "containerPort": settings.admin_port}],
-        # Alive, not ready: it is ready only once the app is, and the app starts only after this.
+        # Liveness, not readiness: the sidecar is ready only once the app is, and the app waits for this probe.
         "startupProbe": {**alive, "periodSeconds": 1, "failureThreshold": 60},
         "livenessProbe": {**alive, "periodSeconds": 10},
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": "meshq-admin"}, "periodSeconds": 5},
@@ -363,7 +349,7 @@ def _sidecar(wanted: _Wanted, choice: SidecarChoice) -> dict[str, Any]:
 
 
 def _bytes(quantity: str) -> int:
-    """Of Kubernetes, such as 256Mi."""
+    """Parses a Kubernetes quantity such as `256Mi`."""
     match = re.fullmatch(r"(\d+)([KMG]i|[kMG])?", quantity)
     if match is None:
         raise NotInjected(f"annotation {PREFIX}sidecar-memory-limit: give a whole amount such as 256Mi")
@@ -405,7 +391,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
 
 
 def _waits(hook: dict[str, Any]) -> bool:
-    """Whether it is the one that the app's containers get."""
+    """Whether this is the hook that `inject` gives the app's containers."""
     return str(_map(hook, "httpGet").get("path")).startswith(DRAINED)
 
 
@@ -426,18 +412,18 @@ def _drop_empty(owner: dict[str, Any], name: str, called: str, kept: list[str]) 
 
 
 def _map(owner: dict[str, Any], name: str) -> dict[str, Any]:
-    """What is there to read; {} where it is missing or empty."""
+    """A field to read; {} if it is missing or empty."""
     found: dict[str, Any] = owner.get(name) or {}
     return found
 
 
 def _field(owner: dict[str, Any], name: str, empty: Any, kept: list[str], called: str = "", before: str = "") -> Any:
-    """What is there to add to. A new field stands before the one that `before` names, or last."""
+    """Returns a field to add to. A missing field is created before the field `before`, or at the end."""
     if not owner.get(name):
         if name in owner:
             kept.append((called or name) + (NULL if owner[name] is None else ""))
         following = {key: owner.pop(key) for key in list(owner)[list(owner).index(before) :]} if before in owner else {}
-        if name in following:  # it stood behind it, and stays there
+        if name in following:  # it already came after `before`, and keeps its place
             following[name] = empty
         else:
             owner[name] = empty

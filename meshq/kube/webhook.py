@@ -1,4 +1,4 @@
-"""The program `meshq webhook`: the Kubernetes API server asks it for every pod that is to get a sidecar, over HTTPS, until SIGTERM."""
+"""The `meshq webhook` program: an HTTPS admission webhook that adds sidecars to new pods."""
 
 import asyncio
 import logging
@@ -17,7 +17,8 @@ import uvloop
 from meshq import logs
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.server import Limits, Server
-from meshq.core.http import HttpRequest, HttpResponse, as_json, no_such_path, problem
+from meshq.adapters.tls import server_context
+from meshq.core.http import HttpRequest, HttpResponse, as_json, no_such_path, plain_text, problem
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.kube import admission, certificates
 from meshq.kube.certificates import Issued, Pem
@@ -25,6 +26,7 @@ from meshq.kube.pod import SidecarChoice
 from meshq.ports import Clock, Exchange
 from meshq.settings import BadSettings, SettingFault
 from meshq.settings.rules import read_values
+from meshq.settings.servers import variables
 from meshq.tasks import Tasks, told_to_stop
 
 if TYPE_CHECKING:
@@ -35,21 +37,23 @@ logger = logging.getLogger(__name__)
 PORT = 9443
 PATH = b"/inject"
 NAME = "meshq-webhook"
-"""Of its Service, its Secret and its MutatingWebhookConfiguration."""
+"""The name of the webhook's Service, Secret and MutatingWebhookConfiguration."""
 LOOK = 10.0
-"""Seconds between two looks whether the certificate is still the right one."""
+"""Seconds between checks for a new certificate."""
 AGAIN = 1.0
-"""Seconds after a first look that failed, doubled each time up to LOOK."""
+"""Seconds before a failed first check is retried; doubles up to LOOK."""
 IDLE = 150.0
-"""Seconds. The API server closes a connection after 90 s without a request. Were we first, a request could be on its way."""
+"""Seconds. Longer than the 90 s after which the API server closes an idle connection: if the webhook closed it first, a
+request could be in flight.
+"""
 LAST_ANSWERS = 5.0
 
 Source = Callable[[], Awaitable[Pem]]
-"""The certificate to show now. Raises ClusterFault or OSError, whose message says what to do."""
+"""Returns the current certificate. Raises ClusterFault or OSError, whose message says what to do."""
 
 
 class OwnCertificate:
-    """A `Source`: signed by an authority that all replicas share through a Secret, and that the API server is told of."""
+    """A `Source` whose authority all replicas share through a Secret and register with the API server."""
 
     def __init__(self, cluster: "Kubernetes", namespace: str, clock: Clock) -> None:
         self._cluster = cluster
@@ -77,7 +81,7 @@ class OwnCertificate:
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """A `Source`: what cert-manager, for instance, keeps in a Secret that is mounted."""
+    """A `Source`: the files of a mounted Secret, which cert-manager, for instance, renews."""
 
     cert: Path
     key: Path
@@ -87,19 +91,19 @@ class CertificateFiles:
 
 
 class Webhook:
-    """One replica. `source` is asked for the certificate again and again; connections that are open stay open."""
+    """One replica. Polls `source` for the certificate; a new certificate does not close open connections."""
 
     def __init__(self, source: Source, choice: SidecarChoice) -> None:
         self._source = source
         self._choice = choice
         self._shown: Pem | None = None
-        self._tls = _context()
+        self._tls = server_context()
         self._server = Server(Limits(idle_timeout=IDLE))
         self._tasks = Tasks()
         self._ready = asyncio.Event()
 
     async def start(self, listen: str, port: int) -> int:
-        """Once it has a certificate. Returns the port. Raises OSError."""
+        """Waits for a certificate, then listens. Returns the port. Raises OSError."""
         self._tasks.start(self._renew(), "renew the certificate")
         await self._ready.wait()
         return await self._server.listen(listen, port, self._handle, self._tls)
@@ -109,10 +113,10 @@ class Webhook:
         await self._server.close(LAST_ANSWERS)
 
     async def look(self) -> None:
-        """Show the certificate that is the right one now. Raises ClusterFault or OSError."""
+        """Loads the certificate if it has changed. Raises ClusterFault or OSError."""
         pem = await self._source()
         if pem != self._shown:
-            _load(_context(), pem)  # a pair that does not fit would leave the one that is in use without a key
+            _load(server_context(), pem)  # a trial run: a mismatched pair would leave the live context without a key
             _load(self._tls, pem)
             self._shown = pem
             logger.info("the webhook shows a new certificate")
@@ -139,7 +143,7 @@ class Webhook:
     def _answer(self, request: HttpRequest) -> HttpResponse:
         path = request.target.partition(b"?")[0]
         if path in (b"/livez", b"/readyz"):
-            return HttpResponse(200, [(b"Content-Type", b"text/plain; charset=utf-8")], b"ok\n")
+            return plain_text(b"ok\n")
         if path != PATH:
             return no_such_path("here are /inject, /livez and /readyz")
         try:
@@ -148,15 +152,8 @@ class Webhook:
             return problem(400, "Bad request", str(error))
 
 
-def _context() -> ssl.SSLContext:
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.minimum_version = ssl.TLSVersion.TLSv1_2
-    made.set_alpn_protocols(["http/1.1"])
-    return made
-
-
 def _load(context: ssl.SSLContext, pem: Pem) -> None:
-    """Raises OSError. OpenSSL takes certificates from files only."""
+    """Raises OSError. The `ssl` module loads certificates only from files."""
     with TemporaryDirectory(prefix="meshq-") as folder:
         cert, key = Path(folder, "cert"), Path(folder, "key")
         cert.write_bytes(pem.cert)
@@ -173,8 +170,7 @@ def _load(context: ssl.SSLContext, pem: Pem) -> None:
 def run(listen: str, port: int, choice: SidecarChoice, files: CertificateFiles | None) -> None:
     """Raises BadSettings."""
     faults: list[SettingFault] = []
-    names = {"log_level": os.environ.get("MESHQ_LOG_LEVEL"), "log_format": os.environ.get("MESHQ_LOG_FORMAT")}
-    found = read_values(names, faults)
+    found = read_values(variables(os.environ, "log_level", "log_format"), faults)
     if faults:
         raise BadSettings(faults)
     logs.configure(found.get("log_level", "info"), found.get("log_format", ""))
@@ -190,14 +186,14 @@ async def _run(listen: str, port: int, choice: SidecarChoice, files: Certificate
             bound = await webhook.start(listen, port)
         except OSError as error:
             raise BadSettings([SettingFault("--port", f"{listen} port {port}: {error.strerror or error}")]) from error
-        stop = told_to_stop()  # only now: before, there is nothing to finish
+        stop = told_to_stop()  # only now, because until here there is nothing to finish
         logger.info("the webhook listens on %s port %d", listen, bound)
         await stop.wait()
         logger.info("stopping")
 
 
 async def _own_certificate(stack: AsyncExitStack) -> OwnCertificate:
-    """The client of Kubernetes is imported here, because it takes three seconds and more memory than all the rest."""
+    """Imports the Kubernetes client lazily: the import takes three seconds and more memory than all the rest."""
     from meshq.adapters.kubernetes import FOLDER, Kubernetes, in_cluster
 
     try:

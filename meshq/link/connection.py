@@ -1,7 +1,7 @@
 """One end of a link (frames.py has its frames): requests both ways over one connection, answered in any order.
 
 Both ends run this: the sidecar on a connection that its HTTP server handed over, the SDK on one that it opened.
-Everything happens in callbacks of one asyncio.Protocol; what is written in one turn of the loop leaves in one write.
+Everything happens in callbacks of one asyncio.Protocol; the frames of one turn of the event loop leave in one write.
 
 Everything here has a bound:
 
@@ -11,8 +11,8 @@ Everything here has a bound:
   answer, so at most as many answers lie here unread as requests were granted, and PIPELINED_PINGS more. If an end sends
   more all the same, this end stops reading from it until it has read its answers.
 
-An end that keeps to these numbers is always read from. If both ends stopped reading while they cannot write, two that
-send each other something large would wait for each other for ever."""
+An end that keeps to these numbers is always read from. If each end stopped reading whenever it cannot write, two ends
+that send each other large frames would deadlock."""
 
 import asyncio
 import logging
@@ -23,24 +23,24 @@ from dataclasses import dataclass
 from typing import cast
 
 from meshq.core.errors import Code, Problem, Refused
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, only_method
+from meshq.core.http import BaseExchange, Failed, Failure, HttpRequest, HttpResponse
 from meshq.core.message import DecodeError
 from meshq.core.sizes import SMALL, Held, Unread
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
 from meshq.ports import Successor
-from meshq.tasks import guarded, nothing, settle
+from meshq.tasks import guarded, in_time, nothing, settle
 
 logger = logging.getLogger(__name__)
 
 Done = Callable[[HttpResponse | Failed], None]
 
 GRANTED = 4096
-"""How many requests the other end may have open, by default."""
+"""How many requests the other end may have open, by default. An app's real limit is its capacity."""
 WAITING_MOST = 10_000
 HELLO_WITHIN = 10.0
 STALLED = 60.0
-"""The link ends if the other end reads nothing for so many seconds."""
+"""The link ends if the other end reads nothing for this many seconds."""
 PIPELINED_PINGS = 64
 """The most unread answers to PINGs and to cancelled requests."""
 
@@ -49,53 +49,38 @@ _BROKE = Failed(Failure.BROKEN, "the link broke before the answer came")
 _CANCELLED = Failed(Failure.CANCELLED, "not waited for any more")
 
 
-class LinkExchange:
-    """ports.Exchange of one request over a link."""
+class LinkExchange(BaseExchange):
+    """meshq.ports.Exchange for one request that came over a link."""
 
-    __slots__ = ("_hangup", "_link", "number", "request")
+    __slots__ = ("number",)
 
     def __init__(self, link: "Link", number: int, request: HttpRequest) -> None:
         self.request = request
         self.number = number
-        self._link: Link | None = link
-        self._hangup: Callable[[], object] | None = None
+        self._connection: Link | None = link
+        self._hangup = None
 
     def respond(self, response: HttpResponse) -> None:
         if (end := self._settle()) is not None:
             response, held = end.keep(self.request, response)
-            end.answer(self.number, _response(self.number, response), held)
+            try:
+                frame = frames.response(self.number, response)
+            except frames.TooLong as error:
+                frame = frames.failed(self.number, Failed(Failure.TOO_LARGE, str(error), response.status))
+            end.answer(self.number, frame, held)
 
     def fail(self, failed: Failed) -> None:
         if (end := self._settle()) is not None:
             end.answer(self.number, frames.failed(self.number, failed))
 
-    def on_hangup(self, callback: Callable[[], object]) -> None:
-        if self._link is not None:
-            self._hangup = callback
-
-    def forget_request(self) -> None:
-        self.request = only_method(self.request.method)
-
-    def upgrade(self, protocol: str, successor: Successor) -> bool:
-        return False
-
-    def stream(self, response: HttpResponse, successor: Successor) -> bool:
-        return False
-
-    def hung_up(self) -> None:
-        callback = self._hangup
-        self._settle()
-        if callback is not None:
-            guarded(callback)
-
     def _settle(self) -> "Link | None":
-        end, self._link, self._hangup = self._link, None, None
+        end, self._connection, self._hangup = self._connection, None, None
         return end
 
 
 @dataclass(slots=True, eq=False)
 class _Asked:
-    """Our request without an answer."""
+    """One of our requests that has no answer yet."""
 
     number: int
     request: HttpRequest
@@ -104,9 +89,9 @@ class _Asked:
 
 
 class Link(asyncio.Protocol):
-    """`on_request` gets the other end's requests. `on_hello` is called once; `on_goodbye` when the other end wants
-    no more requests; `on_end` when the connection is gone. `health` tells our state. `unread` has room for large
-    answers that the other end has not read; None: the other end asked for them itself, and reads."""
+    """`on_request` gets the other end's requests. `on_hello` is called once; `on_goodbye` when the other end wants no
+    more requests; `on_end` when the connection is gone. `health` returns our state. `unread` limits the bytes of large
+    answers that the other end has not read; None sets no limit."""
 
     def __init__(
         self,
@@ -118,9 +103,9 @@ class Link(asyncio.Protocol):
         max_body: int = frames.MAX_FRAME,
         health: Callable[[], Pong] = Pong,
         unread: Unread | None = None,
-        on_hello: Callable[["Link"], None] = lambda link: None,
-        on_goodbye: Callable[["Link"], None] = lambda link: None,
-        on_end: Callable[["Link"], None] = lambda link: None,
+        on_hello: Callable[["Link"], None] = nothing,
+        on_goodbye: Callable[["Link"], None] = nothing,
+        on_end: Callable[["Link"], None] = nothing,
     ) -> None:
         self.peer: Hello | None = None
         """The other end's HELLO."""
@@ -129,21 +114,20 @@ class Link(asyncio.Protocol):
         self.closed = asyncio.Event()
         self._on_request = on_request
         self._hello = Hello(granted, serves, port)
-        self._granted = granted
         self._max_body = max_body
         self._health = health
         self._room = unread
         self._on_hello = on_hello
         self._on_goodbye = on_goodbye
         self._on_end = on_end
-        self._ended: Callable[[Successor], None] = lambda link: None
+        self._ended: Callable[[Successor], None] = nothing
         self._loop = asyncio.get_running_loop()
         self._transport = cast(asyncio.Transport, None)
         self._reader = frames.FrameReader()
-        # Of the times: since when HELLO is waited for, or nothing was read of what is unsent.
+        # Since when this end waits for HELLO, or for the other end to read any of the `_unsent` bytes.
         self._since = self._loop.time()
         self._unsent = 0
-        # Ours.
+        # Our requests.
         self._number = 0
         self._open: dict[int, _Asked] = {}
         self._waiting: dict[int, _Asked] = {}
@@ -153,24 +137,19 @@ class Link(asyncio.Protocol):
         """The number of the PING after our GOODBYE."""
         self._heard = False
         """That PING was answered: no more requests can come."""
-        # Theirs.
+        # Their requests.
         self._theirs: dict[int, LinkExchange] = {}
         # Bytes.
         self._out: list[bytes] = []
-        self._flushing = False
         self._queued = 0
         """All bytes written so far."""
         self._handed = 0
-        """Those that the transport has."""
+        """The bytes handed to the transport so far."""
         self._write_paused = False
         self._read_paused = False
         self._unread: deque[tuple[int, Held | None]] = deque()
-        """The end of each answer, as `_queued` counts, if it is large or was written while the other end did not
+        """The end offset (as in `_queued`) of each answer that is large or was written while the other end did not
         read."""
-
-    def __repr__(self) -> str:
-        state = "closed" if self.closed.is_set() else "leaving" if self.leaving or self.left else "open"
-        return f"<Link {state}, {len(self._open)} asked, {len(self._waiting)} waiting, {len(self._theirs)} to answer>"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -194,7 +173,7 @@ class Link(asyncio.Protocol):
             self.abort()
 
     def eof_received(self) -> None:
-        """The other end has gone: an end that leaves closes only after the answers."""
+        """The other end has gone. An end that leaves in order closes only after the answers."""
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -221,7 +200,7 @@ class Link(asyncio.Protocol):
         for each in waiting.values():
             self._tell(each, _GONE)
         for exchange in theirs.values():
-            exchange.hung_up()
+            guarded(exchange.hung_up)
         for future in pings.values():
             settle(future, None)
         self._ended(self)
@@ -234,12 +213,12 @@ class Link(asyncio.Protocol):
 
     @property
     def busy(self) -> int:
-        """Our requests without an answer."""
+        """The number of our requests without an answer."""
         return len(self._open) + len(self._waiting)
 
     def request(self, request: HttpRequest, timeout: float | None, done: Done) -> Callable[[], None]:
-        """As ports.HttpClient, but `done` may be called before this returns. REFUSED: the other end never saw the
-        request."""
+        """As ports.HttpClient, but `done` may be called before this returns. REFUSED means that the other end never saw
+        the request."""
         if self.left or self._transport.is_closing():
             done(_GONE)
             return nothing
@@ -257,7 +236,7 @@ class Link(asyncio.Protocol):
         return lambda: self._give_up(asked, _CANCELLED)
 
     async def ping(self, timeout: float) -> Pong | None:
-        """The other end's state; None: no answer in time."""
+        """The other end's state; None if it does not answer within `timeout` seconds."""
         if self._transport.is_closing():
             return None
         self._number += 1
@@ -266,13 +245,9 @@ class Link(asyncio.Protocol):
         self._pings[number] = future
         self._write(frames.ping(number))
         try:
-            async with asyncio.timeout(timeout):
-                await future
-        except TimeoutError:
-            return None
+            return future.result() if await in_time(future, timeout) else None
         finally:
             self._pings.pop(number, None)
-        return future.result()
 
     @property
     def _may_ask(self) -> bool:
@@ -323,11 +298,11 @@ class Link(asyncio.Protocol):
 
     def _take_request(self, frame: list[object]) -> None:
         number = frames.read_number(frame)
-        if number in self._theirs or len(self._theirs) >= self._granted:
+        if number in self._theirs or len(self._theirs) >= self._hello.requests:
             raise DecodeError(f"REQUEST {number} is open already, or more requests are open than were granted")
         try:
             request = frames.read_request(frame)
-        except DecodeError as error:  # its sender's own fault: it costs nobody else on this link anything
+        except DecodeError as error:  # only this request fails; the link goes on
             refusal = Problem(Code.BAD_REQUEST, str(error)).as_response()
             self._write_answer(frames.response(number, refusal))
             return
@@ -375,7 +350,7 @@ class Link(asyncio.Protocol):
     def _take_cancel(self, frame: list[object]) -> None:
         exchange = self._theirs.pop(frames.read_number(frame), None)
         if exchange is not None:
-            exchange.hung_up()
+            guarded(exchange.hung_up)
             self._close_if_done()
 
     def _take_goodbye(self, frame: list[object]) -> None:
@@ -393,7 +368,7 @@ class Link(asyncio.Protocol):
 
     def _take_pong(self, frame: list[object]) -> None:
         number, said = frames.read_number(frame), frames.read_pong(frame)
-        if number == self._farewell:
+        if self.leaving and number == self._farewell:
             self._heard = True
             self._close_if_done()
         future = self._pings.get(number)
@@ -461,7 +436,7 @@ class Link(asyncio.Protocol):
         self._unread.append((self._queued, held))
         self._forget_read()
         unread = len(self._unread) + len(self._theirs)
-        if self._write_paused and unread > self._granted + PIPELINED_PINGS and not self._read_paused:
+        if self._write_paused and unread > self._hello.requests + PIPELINED_PINGS and not self._read_paused:
             self._read_paused = True
             self._transport.pause_reading()
 
@@ -474,18 +449,16 @@ class Link(asyncio.Protocol):
 
     def _write(self, frame: bytes) -> None:
         self._queued += len(frame)
-        self._out.append(frame)
-        if not self._flushing:
-            self._flushing = True
+        if not self._out:
             self._loop.call_soon(self._flush)
+        self._out.append(frame)
 
     def _flush(self) -> None:
-        self._flushing = False
-        if self._out and not self._transport.is_closing():
+        out, self._out = self._out, []
+        if out and not self._transport.is_closing():
             self._handed = self._queued
-            self._transport.write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
+            self._transport.write(b"".join(out))
             self._forget_read()
-        self._out.clear()
 
 
 _TAKE: dict[int, Callable[[Link, list[object]], None]] = {
@@ -498,13 +471,6 @@ _TAKE: dict[int, Callable[[Link, list[object]], None]] = {
     FrameKind.PING: Link._take_ping,
     FrameKind.PONG: Link._take_pong,
 }
-
-
-def _response(number: int, response: HttpResponse) -> bytes:
-    try:
-        return frames.response(number, response)
-    except frames.TooLong as error:
-        return frames.failed(number, Failed(Failure.TOO_LARGE, str(error), response.status))
 
 
 def _too_large(detail: str) -> HttpResponse:

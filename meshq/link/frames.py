@@ -42,7 +42,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from functools import lru_cache
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import msgpack
 
@@ -151,8 +151,7 @@ def _bounded(frame: bytes, fields: list[bytes], body: bytes) -> bytes:
 class FrameReader:
     """Cuts the stream into frames: arrays whose first element is a uint."""
 
-    def __init__(self, limit: int = MAX_FRAME) -> None:
-        self._limit = limit
+    def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[list[Any]]:
@@ -166,8 +165,8 @@ class FrameReader:
         with memoryview(whole) as view:
             while size - at >= 4:
                 (length,) = _LENGTH.unpack_from(view, at)
-                if length > self._limit:
-                    raise DecodeError(f"a frame of {length} bytes: at most {self._limit} are taken")
+                if length > MAX_FRAME:
+                    raise DecodeError(f"a frame of {length} bytes: at most {MAX_FRAME} are taken")
                 if size - at - 4 < length:
                     break
                 at += 4 + length
@@ -193,8 +192,8 @@ def _unpack(packed: memoryview) -> list[Any]:
 
 
 def _check_bulk(packed: memoryview) -> None:
-    """Raises DecodeError for a large frame that is not mainly one bin: any other byte can become an object with many
-    bytes."""
+    """Raises DecodeError for a large frame that is not mainly one bin: every other byte can become an object that takes
+    far more memory."""
     reader = msgpack.Unpacker(max_buffer_size=len(packed))
     reader.feed(packed)
     largest = 0
@@ -210,10 +209,11 @@ def _check_bulk(packed: memoryview) -> None:
 
 
 def read_number(frame: list[Any]) -> int:
-    """The number in a frame's second element. Raises DecodeError, like all that follow."""
-    if len(frame) < 2 or not _is_uint(frame[1]):
+    """The number in a frame's second element. Raises DecodeError, like all `read_` functions."""
+    number = frame[1] if len(frame) > 1 else None
+    if not _is_uint(number):
         raise DecodeError(f"a frame of kind {frame[0]} has no number")
-    return int(frame[1])
+    return number
 
 
 def read_hello(frame: list[Any]) -> Hello:
@@ -265,6 +265,8 @@ def read_pong(frame: list[Any]) -> Pong:
 
 def _fields(flat: Any) -> Headers:
     headers = read_headers(flat)
+    if not headers:
+        return headers
     if len(headers) > MAX_FIELDS:
         raise DecodeError(f"{len(headers)} fields: at most {MAX_FIELDS} are taken")
     if sum(map(len, flat)) > MAX_FIELDS_BYTES:
@@ -281,5 +283,5 @@ def _is_status(value: Any) -> bool:
     return type(value) is int and 200 <= value <= 999
 
 
-def _is_uint(value: Any) -> bool:
+def _is_uint(value: Any) -> TypeGuard[int]:
     return type(value) is int and 0 <= value < 2**53

@@ -37,8 +37,8 @@ REQUESTS = "/v1/requests/"
 
 
 class Caller:
-    """`accepted(id, service)` is called for every accepted durable call, `wake` with every topic without an
-    instance. Calls to the `workers` leave the mesh, and their answers have at most `max_answer` bytes."""
+    """`accepted(id, service)` is called for every accepted durable call, `wake` with every topic without an instance.
+    Calls to the `workers` leave the mesh, and their answers may have at most `max_answer` bytes."""
 
     def __init__(
         self,
@@ -61,9 +61,9 @@ class Caller:
         self._accepted = accepted
         self._wake = wake
         self.has_app = has_app
-        """Whether an app takes requests, and so results."""
+        """Whether there is an app that takes requests, and so can take callbacks."""
         self.durable = durable
-        """Whether the service has a queue for results, and so makes durable calls."""
+        """Whether the service has a queue for results, and so can make durable calls."""
         self._routes = Routes(sender.service, workers)
         self._later = LaterQueues(sender.broker, sender.clock, tasks)
         self._mirror = CallCopier(sender, self._later)
@@ -71,8 +71,8 @@ class Caller:
         self._give_up = self.waited.give_up
 
     def call(self, call: Call, done: Done) -> Callable[[], None]:
-        """Send a call. `done` is called exactly once, maybe before this returns. Returns a function for a caller
-        that has gone: `done` is not called then, and a durable call goes on."""
+        """Send a call. `done` is called exactly once, maybe before this returns. Call the returned function if the
+        caller goes away: `done` is not called then, and a durable call goes on."""
         random = self._fresh(16)
         now = self._clock.monotonic()
         durable = call.durable
@@ -94,8 +94,8 @@ class Caller:
         return self._hand_over(call, durable, ident, route, random, done, now)
 
     def copy(self, call: Call) -> None:
-        """Send a copy to `call.address`, as a route policy's `mirror` does: it expires like a waited call, and nobody gets
-        its answer."""
+        """Send a copy to `call.address`, as a route policy's `mirror` does: it expires like a waited call, and nobody
+        gets its answer."""
         random = self._fresh(16)
         route = self._routes.find(call, self._pictures.picture, random)
         if isinstance(route, Problem):
@@ -104,7 +104,7 @@ class Caller:
         left_ms = call.timeout_ms or route.timeout_ms or DEFAULT_TIMEOUT_MS
         request = self._request(call, random.hex(), route, self._clock.mesh_ms() + left_ms, left_ms)
         asyncio.get_running_loop().call_soon(
-            self._mirror.copy_waited, route.topic, call.address.service, request, left_ms, call.priority
+            self._mirror.copy_waited, route.topic, call.address.service, request, call.priority
         )
 
     def _refuse(self, call: Call, ident: str, problem: Problem, done: Done, since: float) -> Callable[[], None]:
@@ -115,7 +115,7 @@ class Caller:
         return nothing
 
     def _note(self, route: Route, now: float, *, wakes: bool) -> None:
-        """A call uses this route."""
+        """Record that a call uses this route."""
         self.sender.usage.note(route.topic, now)
         if route.wakes and wakes:
             self._wake(route.wakes)
@@ -180,14 +180,14 @@ class Caller:
             self._note(route, now, wakes=True)
         if route.copies is not None and route.copies.take(random):
             asyncio.get_running_loop().call_soon(
-                self._mirror.copy_waited, route.copies.topic, call.address.service, request, left_ms, call.priority
+                self._mirror.copy_waited, route.copies.topic, call.address.service, request, call.priority
             )
-        return MethodType(self._give_up, ident)  # as a partial, in a quarter of the memory
+        return MethodType(self._give_up, ident)  # like a partial, in a quarter of the memory
 
     def _for_worker(
         self, call: Call, ident: str, worker: Worker, now_ms: int, deadline_ms: int | None
     ) -> tuple[Call, Destination, dict[str, Any]]:
-        """The call with the body of its message, where it goes, and the message's properties. Raises Refused."""
+        """Returns the call with its message's body, the destination, and the message's properties. Raises Refused."""
         if call.method != "POST":
             detail = (
                 f"{worker.service} is a plain AMQP client (MESHQ_CALL), and a message has no method: call it with POST"
@@ -212,7 +212,7 @@ class Caller:
         return call, Destination(worker.exchange, key, "" if worker.exchange else key), told
 
     def _hand_to_worker(self, handed: "DurableCall", worker: Worker) -> Callable[[], None]:
-        """The worker's answer leads nowhere, so no result comes back."""
+        """Send a durable call to a worker. The worker's answer is discarded, so there is no result."""
         now_ms, deadline_ms = self._clock.mesh_ms(), handed.call.deadline_ms
         try:
             call, place, plain = self._for_worker(handed.call, handed.ident, worker, now_ms, deadline_ms)
@@ -277,7 +277,7 @@ class Caller:
         answer_to = self.sender.broker.reply_to if durable.wait else ""
         if answer_to:
             try:
-                self.waited.expected.expect(handed.ident, call.address.service, durable.wait, handed.on_answer)
+                self.waited.expect(handed.ident, call.address.service, durable.wait, handed.on_answer)
             except Full:
                 handed.refuse(Problem(Code.OVERLOADED, "too many calls already wait for an answer"))
                 return
@@ -318,7 +318,8 @@ class Caller:
         assert call.durable is not None
         assert request is not None
         handed.request = handed.publication = None
-        handed.call = without_content(call)  # its caller may wait for the app's answer
+        if handed.seconds:  # the caller goes on waiting, for the app's answer
+            handed.call = without_content(call)
         if copies is not None and copies.take(handed.random):
             self._mirror.copy_durable(copies.topic, call.address.service, request, call.durable.delay, call.priority)
 
@@ -366,7 +367,7 @@ class DurableCall:
     publication: Publication | None = None
     """Both are kept until the call is accepted."""
     seconds: int = 0
-    """How long the caller still waits for the app's answer."""
+    """Seconds that the caller waits for the app's answer; 0 once it no longer waits."""
     accepted: bool = False
 
     def give_up(self) -> None:
@@ -420,5 +421,5 @@ class DurableCall:
     def _end(self, code: str) -> None:
         self.done = None
         if self.seconds:
-            self.caller.waited.expected.forget(self.ident)
+            self.caller.waited.stop_expecting(self.ident)
         self.caller.sender.ended(self.call, self.ident, self.route.topic, code, self.since)

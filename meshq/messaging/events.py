@@ -47,27 +47,34 @@ from meshq.ports import Exchange, Publication
 PATH_PREFIX = b"/v1/publish/"
 
 MAX_OF_ALL = 8 * 1024
-"""Bytes of the fields that each event of a batch gets: else a request could become a thousand times as large."""
+"""The most bytes of header fields that every event of a batch inherits. Otherwise a request could grow a
+thousandfold."""
 
 Done = Callable[[HttpResponse], None]
 
 _JSON = (b"Content-Type", b"application/json")
 
 
-class _Options(NamedTuple):
-    """The request's options for all its events."""
+class _Post(NamedTuple):
+    """The values that all events of one request share."""
 
+    topic: str
+    defaults: Defaults
+    since: float
+    """When the request came, by the monotonic clock."""
+    now_ms: int
+    """The same in mesh time."""
     key: str
     delay: int
     deadline_ms: int | None
     priority: int | None
     passed_on: bool
-    """The publisher had received the idempotency key from another."""
+    """The publisher got the idempotency key from another service."""
 
 
 class Publishing:
-    """`received` tells whether the publisher got this idempotency key from another. Events in `sinks` go there, and to no
-    subscriber in the mesh."""
+    """`received(key)` tells whether the publisher got this idempotency key from another service. An event with one of
+    the `sinks` goes there, and to no subscriber in the mesh."""
 
     def __init__(
         self,
@@ -101,11 +108,7 @@ class Publishing:
             done(method_not_allowed(b"POST", "publish events with POST"))
             return
         mode = mode_of(header(carried.headers, b"content-type"))
-        now_ms = self._clock.mesh_ms()
-        once = carried.noted.get(b"idempotency-key")
-        options = _options(carried.control, now_ms, once is not None and self._received(once))
-        time = b"%b.%03dZ" % (_second(now_ms // 1000), now_ms % 1000)
-        defaults = Defaults(self._source, address.name.encode(), time)
+        post = self._post(address, carried)
         common = self._common(carried)
         if mode is ContentMode.BATCHED:
             of_all = _of_all(common)
@@ -114,69 +117,78 @@ class Publishing:
                     f"every event of a batch carries the batch's header fields: send at most {MAX_OF_ALL} bytes of them"
                 )
                 raise refuse(Code.BAD_HEADER, detail)
-            self._many(read_batch(request.body), of_all, address, options, defaults, now_ms, done)
+            self._many(read_batch(request.body), of_all, post, done)
             return
         ident = self._fresh(16).hex()
         if mode is ContentMode.STRUCTURED:
-            event = from_structured(read_json(request.body), _of_all(common), ident, defaults)
+            event = from_structured(read_json(request.body), _of_all(common), ident, post.defaults)
         else:
-            event = from_binary(common, request.body, ident, defaults)
-        key = options.key or event.key
-        self._handover.publish(
-            self._publication(event, ident, key, address.topic, options, now_ms),
-            partial(self._on_fate, ident, address.topic, self._clock.monotonic(), options.delay, done),
-            key,
-        )
+            event = from_binary(common, request.body, ident, post.defaults)
+        key = post.key or event.key
+        publication = self._publication(event, ident, key, post)
+        self._handover.publish(publication, partial(self._on_fate, post, ident, done), key)
+
+    def _post(self, address: EventAddress, carried: Carried) -> _Post:
+        """Raises Refused."""
+        control, since, now_ms = carried.control, self._clock.monotonic(), self._clock.mesh_ms()
+        if b"meshq-callback" in control:
+            raise refuse(Code.BAD_HEADER, "Meshq-Callback: an event has no result; its subscribers' answers go nowhere")
+        deadline_ms = read_deadline(control)
+        if deadline_ms is not None and deadline_ms <= now_ms:
+            detail = "the deadline had passed before the event was published"
+            raise Refused(Problem(Code.DEADLINE, detail, retryable=False))
+        key, delay, priority = read_key(control), read_delay(control), read_priority(control)
+        once = carried.noted.get(b"idempotency-key")
+        passed_on = once is not None and self._received(once)
+        time = b"%b.%03dZ" % (_second(now_ms // 1000), now_ms % 1000)
+        defaults = Defaults(self._source, address.name.encode(), time)
+        return _Post(address.topic, defaults, since, now_ms, key, delay, deadline_ms, priority, passed_on)
 
     def _common(self, carried: Carried) -> Headers:
         """The fields for subscribers. Host named this sidecar, so they get a neutral one."""
         traced = valid_traceparent(carried.noted.get(b"traceparent"))
         left = (b"host",) if traced else (b"host", b"traceparent", b"tracestate")
         common = [(b"Host", b"localhost"), *(field for field in carried.headers if field[0].lower() not in left)]
-        if not traced and self._sender.spans is None:  # else each event gets its own from there
+        if not traced and self._sender.spans is None:  # with spans, each event gets its own traceparent
             common.append((b"traceparent", root_traceparent(self._fresh(24))))
         return common
 
-    def _publication(
-        self, event: EncodedEvent, ident: str, key: str, event_topic: str, options: _Options, now_ms: int
-    ) -> Publication:
+    def _publication(self, event: EncodedEvent, ident: str, key: str, post: _Post) -> Publication:
         """Raises Refused."""
-        sink = self._sinks.get(event_topic)
+        sink = self._sinks.get(post.topic)
         if sink is not None:
-            return self._for_others(sink, event, ident, key, options, now_ms)
+            return self._for_others(sink, event, ident, key, post)
         spans = self._sender.spans
         request = Request(
             ident,
             "POST",
             b"/",
-            event.headers if spans is None else spans.publish(event.headers, ident, event_topic),
+            event.headers if spans is None else spans.publish(event.headers, ident, post.topic),
             event.body,
             self._service,
-            deadline_ms=options.deadline_ms,
-            accepted_ms=now_ms,
+            deadline_ms=post.deadline_ms,
+            accepted_ms=post.now_ms,
             key=key,
-            event=event_topic,
-            passed_on=options.passed_on,
+            event=post.topic,
+            passed_on=post.passed_on,
         )
-        exchange, routing_key = topology.EVENTS, topology.event_key(event_topic, topology.partition_of(key))
-        if options.delay:
+        exchange, routing_key = topology.EVENTS, topology.event_key(post.topic, topology.partition_of(key))
+        if post.delay:
             exchange = topology.DELAY
-            routing_key = topology.delay_key(options.delay, topology.delayed_event(routing_key))
-        return Publication(exchange, routing_key, encode_request(request), ident, "event", priority=options.priority)
+            routing_key = topology.delay_key(post.delay, topology.delayed_event(routing_key))
+        return Publication(exchange, routing_key, encode_request(request), ident, "event", priority=post.priority)
 
-    def _for_others(
-        self, sink: Sink, event: EncodedEvent, ident: str, key: str, options: _Options, now_ms: int
-    ) -> Publication:
+    def _for_others(self, sink: Sink, event: EncodedEvent, ident: str, key: str, post: _Post) -> Publication:
         """The event as a plain message. Raises Refused."""
-        if options.delay and not sink.celery:
+        if post.delay and not sink.celery:
             raise refuse(
                 Code.BAD_HEADER,
                 f"Meshq-Delay: {sink.event} goes to {place_of(sink)}, which delays nothing: leave it out",
             )
-        routing_key, told, body = as_plain(event, sink, self._service, now_ms)
-        message_id, deadline_ms = told.pop("message_id", ident), options.deadline_ms
+        routing_key, told, body = as_plain(event, sink, self._service, post.now_ms)
+        message_id, deadline_ms = told.pop("message_id", ident), post.deadline_ms
         if sink.celery:
-            due_ms = now_ms + 1000 * options.delay if options.delay else None
+            due_ms = post.now_ms + 1000 * post.delay if post.delay else None
             body = as_task(told, body, message_id, due_ms, deadline_ms, waits=False)
         if key:
             told["headers"][ORDERING] = key
@@ -184,13 +196,11 @@ class Publishing:
             traced = header(self._sender.spans.publish(event.headers, ident, sink.event.topic), b"traceparent")
             told["headers"]["traceparent"] = (traced or b"").decode()
         return Publication(
-            sink.exchange, routing_key, body, message_id, "event", "", None, options.priority, told, deadline_ms
+            sink.exchange, routing_key, body, message_id, "event", "", None, post.priority, told, deadline_ms
         )
 
-    def _on_fate(
-        self, ident: str, event_topic: str, since: float, delay: int, done: Done, fate: Fate | Problem
-    ) -> None:
-        _note(self._sender, ident, event_topic, since, delay, fate)
+    def _on_fate(self, post: _Post, ident: str, done: Done, fate: Fate | Problem) -> None:
+        _note(self._sender, post, ident, fate)
         message_id = (b"Meshq-Message-Id", ident.encode())
         if isinstance(fate, Problem):
             response = fate.as_response()
@@ -200,20 +210,11 @@ class Publishing:
         headers = [_JSON, message_id]
         if fate is Fate.UNROUTABLE:
             headers.append((b"Meshq-Subscribers", b"0"))
-        body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (ident.encode(), event_topic.encode())
+        body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (ident.encode(), post.topic.encode())
         done(HttpResponse(202, headers, body))
 
-    def _many(
-        self,
-        members: list[Any],
-        common: Headers,
-        address: EventAddress,
-        options: _Options,
-        defaults: Defaults,
-        now_ms: int,
-        done: Done,
-    ) -> None:
-        batch = _Batch(len(members), address.topic, options.delay, self._sender, done)
+    def _many(self, members: list[Any], common: Headers, post: _Post, done: Done) -> None:
+        batch = _Batch(len(members), post, self._sender, done)
         once = header(common, b"idempotency-key")
         if once is not None:
             common = [field for field in common if field[0].lower() != b"idempotency-key"]
@@ -222,9 +223,9 @@ class Publishing:
             # Each event has a key of its own, which is the same when the batch is sent again.
             own = common if once is None else [*common, (b"Idempotency-Key", b"%b.%d" % (once, number))]
             try:
-                event = from_structured(member, own, ident, defaults)
-                key = event.key or options.key
-                publication = self._publication(event, ident, key, address.topic, options, now_ms)
+                event = from_structured(member, own, ident, post.defaults)
+                key = event.key or post.key
+                publication = self._publication(event, ident, key, post)
             except Refused as refused:
                 batch.told(number, ident, refused.problem)
                 continue
@@ -236,21 +237,19 @@ class Publishing:
 class _Batch:
     """Answers a batch once the fates of all its events are known."""
 
-    __slots__ = ("_delay", "_done", "_event_topic", "_fates", "_left", "_refused", "_sender", "_since")
+    __slots__ = ("_done", "_fates", "_left", "_post", "_refused", "_sender")
 
-    def __init__(self, size: int, event_topic: str, delay: int, sender: Sender, done: Done) -> None:
+    def __init__(self, size: int, post: _Post, sender: Sender, done: Done) -> None:
         self._fates = [""] * size
         """JSON, in the order of the batch."""
         self._left = size
         self._refused: dict[int, Problem] = {}
-        self._event_topic = event_topic
-        self._delay = delay
+        self._post = post
         self._sender = sender
-        self._since = sender.clock.monotonic()
         self._done = done
 
     def told(self, number: int, ident: str, fate: Fate | Problem) -> None:
-        _note(self._sender, ident, self._event_topic, self._since, self._delay, fate)
+        _note(self._sender, self._post, ident, fate)
         if isinstance(fate, Problem):
             self._refused[number] = fate
             why = {"id": ident, "status": "refused", "code": fate.code.value, "detail": fate.detail}
@@ -264,7 +263,7 @@ class _Batch:
             self.answer()
 
     def answer(self) -> None:
-        fates = f'"topic": "{self._event_topic}", "events": [{", ".join(self._fates)}]}}\n'.encode()
+        fates = f'"topic": "{self._post.topic}", "events": [{", ".join(self._fates)}]}}\n'.encode()
         if self._refused and len(self._refused) == len(self._fates):
             refusal = self._refused[min(self._refused)].as_response()
             self._done(refusal._replace(body=refusal.body.removesuffix(b"}") + b", " + fates))
@@ -272,8 +271,8 @@ class _Batch:
             self._done(HttpResponse(202, [_JSON], b"{" + fates))
 
 
-def _note(sender: Sender, ident: str, event_topic: str, since: float, delay: int, fate: Fate | Problem) -> None:
-    """The fate of an event is known."""
+def _note(sender: Sender, post: _Post, ident: str, fate: Fate | Problem) -> None:
+    """Record the fate of an event in the metrics, the journal and the trace."""
     code = "202"
     if isinstance(fate, Problem):
         code = fate.code.value
@@ -281,10 +280,10 @@ def _note(sender: Sender, ident: str, event_topic: str, since: float, delay: int
         sender.metrics.count("event_unrouted")
         code = "no-subscriber"
     elif fate is Fate.SPOOLED:
-        sender.spooled(ident, event_topic)
-    sender.journal.sent(ident, since, sender.clock.monotonic(), event_topic, code, "", b"", delay)
+        sender.spooled(ident, post.topic)
+    sender.journal.sent(ident, post.since, sender.clock.monotonic(), post.topic, code, "", b"", post.delay)
     if sender.spans is not None:
-        sender.spans.sent(ident, event_topic, code)
+        sender.spans.sent(ident, post.topic, code)
 
 
 @lru_cache(maxsize=4096)  # an app publishes the same few again and again
@@ -299,16 +298,6 @@ def _address_in(path: bytes) -> EventAddress:
 @lru_cache(maxsize=16)
 def _second(unix: int) -> bytes:
     return datetime.fromtimestamp(unix, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
-
-
-def _options(control: dict[bytes, bytes], now_ms: int, passed_on: bool) -> _Options:
-    if b"meshq-callback" in control:
-        raise refuse(Code.BAD_HEADER, "Meshq-Callback: an event has no result; its subscribers' answers go nowhere")
-    deadline_ms = read_deadline(control)
-    if deadline_ms is not None and deadline_ms <= now_ms:
-        detail = "the deadline had passed before the event was published"
-        raise Refused(Problem(Code.DEADLINE, detail, retryable=False))
-    return _Options(read_key(control), read_delay(control), deadline_ms, read_priority(control), passed_on)
 
 
 def _of_all(common: Headers) -> Headers:

@@ -29,15 +29,15 @@ PATIENCE = {Published.AWAY: 2.0, Published.FULL: 2.0, Published.REFUSED: 5.0, Pu
 """Seconds in which another attempt may succeed: finding another node takes less than 2, electing a queue's leader a
 few, both together less than 10. AWAY counts from the loss of the broker."""
 LONGEST = 30.0
-"""The longest time in seconds that a message is open. Unconfirmed ones are UNKNOWN long before; the others were
-written just when the broker blocked publishers."""
+"""The longest time in seconds that a message is open. Unconfirmed messages usually become UNKNOWN much earlier; this
+limit is for those written just as the broker began to block publishers."""
 LOOK_EVERY = 0.1
 PAUSE, LONGEST_PAUSE = 0.1, 1.0
 """Seconds between two attempts: the first pause, doubled up to the longest."""
 
 
 class Fate(Enum):
-    """The good ends of a message."""
+    """The outcomes that are not errors."""
 
     CONFIRMED = "confirmed"  # the broker has it
     SPOOLED = "spooled"  # this pod's disk has it, the broker gets it later
@@ -51,7 +51,7 @@ TOO_LATE = "the deadline passed before the broker took the message"
 
 
 def expiring(publication: Publication, clock: Clock) -> Publication | None:
-    """The message with the time that it has left now; None if its deadline has passed."""
+    """The message with its expiration set to the time left; None if its deadline has passed."""
     if publication.deadline_ms is None:
         return publication
     left_ms = publication.deadline_ms - clock.mesh_ms()
@@ -59,7 +59,7 @@ def expiring(publication: Publication, clock: Clock) -> Publication | None:
 
 
 class StoreAndForward(Protocol):
-    """The spool and what empties it into the broker."""
+    """The spool, and the forwarder that empties it into the broker."""
 
     def holds_up(self, publication: Publication) -> bool:
         """Whether this message has to wait behind others in the spool, for their order."""
@@ -76,9 +76,9 @@ class _Open:
     """Messages with the same lane go one at a time; "": order does not matter."""
     since: float
     until: float
-    """The end of all attempts."""
+    """When the attempts end."""
     due: float
-    """The next attempt."""
+    """When the next attempt is due."""
     pause: float = PAUSE
     waits: bool = False
     """Other messages of the lane come first."""
@@ -110,7 +110,7 @@ class Handover:
         self._open: dict[_Open, None] = {}
         self._bytes = 0
         self._again: dict[_Open, None] = {}
-        """Those that wait for another attempt."""
+        """Messages that wait for another attempt."""
         self._lanes: Lanes[_Open] = Lanes()
         self._timer: asyncio.TimerHandle | None = None
         self._able = broker.state.publishing
@@ -150,7 +150,7 @@ class Handover:
             self._try(pending)
 
     def _next_of_lane(self, lane: str) -> None:
-        """The present message of the lane has its fate."""
+        """The first message of the lane has its fate: begin the next one."""
         following = self._lanes.leave(lane)
         while following is not None and (following.done is None or following.put_away):
             following = self._lanes.leave(lane)
@@ -282,7 +282,7 @@ class Handover:
 
 
 def _missing_queue(publication: Publication) -> Problem | None:
-    """An exchange may have no subscribers, but a queue that is named must be there."""
+    """An exchange may have no subscribers, but a named queue must exist."""
     if publication.exchange or publication.plain is None:
         return None
     return Problem(Code.UNKNOWN_SERVICE, f"there is no queue {publication.key!r} in the virtual host")

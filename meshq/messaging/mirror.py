@@ -22,16 +22,14 @@ class CallCopier:
         self._broker = sender.broker
         self._later = later
 
-    def copy_waited(self, topic: str, service: str, request: Request, left_ms: int, priority: int | None) -> None:
+    def copy_waited(self, topic: str, service: str, request: Request, priority: int | None) -> None:
         """Copy `request` to `topic`. Call this after the turn of the event loop that sends the call itself."""
         place = call_destination(topic, request.key)
         if self._sender.objection(service, place) is not None:
             self._count(sent=False)
             return
         copy = copy_of(request, self._sender.fresh(16).hex())
-        made = Publication(
-            place.exchange, place.key, encode_request(copy), copy.id, "call", "", max(1, left_ms), priority
-        )
+        made = Publication(place.exchange, place.key, encode_request(copy), copy.id, "call", "", copy.left_ms, priority)
         self._count(self._broker.send(made))
 
     def copy_durable(self, topic: str, service: str, request: Request, delay: int, priority: int | None) -> None:
@@ -77,7 +75,7 @@ def copy_of(request: Request, ident: str, delay: int = 0) -> Request:
 
 
 REMEMBERED = 30.0
-"""Seconds."""
+"""Seconds for which the broker's answer is remembered."""
 MAX_QUEUES = 1000
 ASK_WITHIN = 2.0
 
@@ -85,8 +83,8 @@ Told = Callable[[bool], None]
 
 
 class LaterQueues:
-    """Which topics have a queue for a durable call, and one for a call with an ordering key. Only the broker knows. For a
-    delayed message it would say so too late, so it is asked before, and its answer is remembered for a while."""
+    """Finds out whether a topic has a queue for durable calls, or for calls with an ordering key. The broker would
+    report a delayed message as unroutable too late, so it is asked beforehand, and its answer is cached."""
 
     def __init__(self, broker: Broker, clock: Clock, tasks: Tasks) -> None:
         self._broker = broker
@@ -97,8 +95,8 @@ class LaterQueues:
         self._asking: dict[str, list[Told]] = {}
 
     def ask(self, topic: str, key: str, told: Told) -> None:
-        """Tell whether `topic` has a queue for a call with this ordering key ("" for none); True if unknown. `told` may be
-        called before this returns."""
+        """Tell whether `topic` has a queue for a call with this ordering key ("" for none); True if unknown. `told` may
+        be called before this returns."""
         queue = topology.key_queue(topic, 0) if key else topology.work_queue(topic)
         since, known = self._known.get(queue, (0.0, False))
         if queue in self._known and since + REMEMBERED > self._clock.monotonic():
@@ -110,7 +108,7 @@ class LaterQueues:
             self._tasks.start(self._look(queue, topology.call_queue(topic)), f"look for {queue}")
 
     async def _look(self, queue: str, always: str) -> None:
-        """`always`: what every service has that takes calls, and declares last."""
+        """`always` is the queue that every service that takes calls has, and declares last."""
         takes = True
         try:
             async with asyncio.timeout(ASK_WITHIN):

@@ -15,7 +15,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.message import Request, decode, encode_request
 from meshq.core.routing import Route
-from meshq.core.sizes import groups, room_for_calls, too_large
+from meshq.core.sizes import MAX_CALLS, groups, room_for_calls, too_large
 from meshq.core.topology import Destination, answer_queue
 from meshq.messaging.sender import Sender
 from meshq.ports import Publication
@@ -23,13 +23,14 @@ from meshq.ports import Publication
 T = TypeVar("T")
 
 PATIENCE = 2.0
-"""For how many seconds calls are held after the broker went or had no room."""
+"""Seconds for which calls are held after the broker went away or had no room."""
 
 Done = Callable[[HttpResponse], None]
 
 
 class Waiting(NamedTuple):
-    """Thousands of calls may wait, so one keeps its fields only in `message`."""
+    """A call that waits for its answer. Thousands may wait, so the header fields and the body are kept only in
+    `message`."""
 
     id: str
     call: Call
@@ -40,22 +41,23 @@ class Waiting(NamedTuple):
     deadline_ms: int
     """Mesh time."""
     left_ms: int
-    """How long the caller waits."""
+    """Milliseconds that the caller waits."""
     done: Done
     since: float
     plain: dict[str, Any] | None = None
-    """The properties for a client without meshq. `message` is the body for it."""
+    """The properties for a client without meshq. `message` is then the bare body."""
 
     @property
     def request(self) -> Request:
-        """What `message` says to a sidecar."""
+        """The request that `message` encodes. Not for `plain` calls."""
         (request,) = decode(self.message)
         assert isinstance(request, Request)
         return request
 
     @property
     def may_repeat(self) -> bool:
-        """Whether the call may be sent again though an app may have it. A client without meshq may do it twice."""
+        """Whether the call may be sent again though an app may have it. Never for a client without meshq, which might
+        handle it twice."""
         return self.plain is None and safe_to_repeat(self.request)
 
 
@@ -64,13 +66,6 @@ _SLACK = 256
 
 class Full(Exception):
     """The table is full."""
-
-
-class Pending(NamedTuple, Generic[T]):
-    deadline: float
-    """Seconds of the monotonic clock."""
-    size: int
-    entry: T
 
 
 class PendingCalls(Generic[T]):
@@ -82,7 +77,8 @@ class PendingCalls(Generic[T]):
 
     def __init__(self, limit: int, limit_bytes: int) -> None:
         self.bound(limit, limit_bytes)
-        self._calls: dict[str, Pending[T]] = {}
+        self._calls: dict[str, tuple[float, int, T]] = {}
+        """Id -> (deadline in seconds of the monotonic clock, bytes, entry)."""
         self._heap: list[tuple[float, str]] = []
         self.bytes = 0
 
@@ -99,28 +95,30 @@ class PendingCalls(Generic[T]):
             raise KeyError(call)
         if len(self._calls) >= self._limit or self.bytes + size > self._limit_bytes:
             raise Full
-        self._calls[call] = Pending(deadline, size, entry)
+        self._calls[call] = deadline, size, entry
         self.bytes += size
         heapq.heappush(self._heap, (deadline, call))
 
     def get(self, call: str) -> T | None:
         pending = self._calls.get(call)
-        return None if pending is None else pending.entry
+        return None if pending is None else pending[2]
 
     def replace(self, call: str, entry: T) -> None:
         """Replace the entry of `call`. Raises KeyError if `call` is not in the table."""
-        self._calls[call] = self._calls[call]._replace(entry=entry)
+        deadline, size, _ = self._calls[call]
+        self._calls[call] = deadline, size, entry
 
     def resolve(self, call: str) -> T | None:
-        """Remove `call` and return its entry; None: it is not in the table."""
+        """Remove `call` and return its entry; None if it is not in the table."""
         pending = self._calls.pop(call, None)
         if pending is None:
             return None
-        self.bytes -= pending.size
+        _, size, entry = pending
+        self.bytes -= size
         if len(self._heap) > 2 * len(self._calls) + _SLACK:
-            self._heap = [(p.deadline, c) for c, p in self._calls.items()]
+            self._heap = [(deadline, each) for each, (deadline, _, _) in self._calls.items()]
             heapq.heapify(self._heap)
-        return pending.entry
+        return entry
 
     def expire(self, now: float) -> list[T]:
         """Remove all calls whose deadline has come, the earliest first."""
@@ -128,10 +126,9 @@ class PendingCalls(Generic[T]):
         while self._heap and self._heap[0][0] <= now:
             deadline, call = heapq.heappop(self._heap)
             pending = self._calls.get(call)
-            if pending is not None and pending.deadline == deadline:
-                entry = self.resolve(call)
-                assert entry is not None
-                due.append(entry)
+            if pending is not None and pending[0] == deadline:
+                self.resolve(call)
+                due.append(pending[2])
         return due
 
     def next_deadline(self) -> float | None:
@@ -139,7 +136,7 @@ class PendingCalls(Generic[T]):
         return self._heap[0][0] if self._heap else None
 
     def entries(self) -> list[tuple[str, T]]:
-        return [(call, pending.entry) for call, pending in self._calls.items()]
+        return [(call, entry) for call, (_, _, entry) in self._calls.items()]
 
 
 class Outgoing:
@@ -156,7 +153,7 @@ class Outgoing:
         """(Topic, milliseconds left) -> calls of this turn of the event loop."""
         self._roomy = sender.pictures.picture
         self._rooms: dict[str, int] = {}
-        """Topic -> room in one message, by this picture."""
+        """Topic -> how many calls fit into one message, according to `_roomy`."""
         self._unsent: dict[str, None] = {}
         """Calls that wait until the broker takes them."""
         self._able = False
@@ -170,7 +167,7 @@ class Outgoing:
 
     def send(self, waiting: Waiting, *, whole: bool) -> Problem | None:
         """Send a call of the table: now, at the end of this turn of the event loop, or when the broker takes it.
-        `whole`: it has the usual time. Returns why it cannot be sent."""
+        `whole` means that no deadline shortens its timeout. Returns a problem if the call cannot be sent."""
         usual = whole and waiting.plain is None and not waiting.call.key and waiting.call.priority is None
         if usual and self._able and self._room(waiting.route.topic) > 1:
             self._gather(waiting)
@@ -225,7 +222,7 @@ class Outgoing:
         return None if self._hold(waiting.id) else self._away()
 
     def _away(self) -> Problem:
-        """Why no call can be sent now."""
+        """The reason why no call can be sent now."""
         state = self._broker.state
         if state.publishing and state.consuming:
             return Problem(
@@ -235,19 +232,14 @@ class Outgoing:
 
     def _publish(self, first: Waiting, body: bytes, left_ms: int) -> bool:
         reply_to = self._broker.reply_to
-        if reply_to and first.plain is not None:
+        if not reply_to:
+            return False
+        if first.plain is not None:
             reply_to = answer_queue(reply_to)
-        return bool(reply_to) and self._broker.send(
+        place, priority = first.place, first.call.priority
+        return self._broker.send(
             Publication(
-                first.place.exchange,
-                first.place.key,
-                body,
-                first.id,
-                "call",
-                reply_to,
-                max(1, left_ms),
-                first.call.priority,
-                first.plain,
+                place.exchange, place.key, body, first.id, "call", reply_to, max(1, left_ms), priority, first.plain
             )
         )
 
@@ -272,7 +264,7 @@ class Outgoing:
         self._send_or_refuse(waiting, left_ms)
 
     def _hold(self, message_id: str) -> bool:
-        """Hold an unsent call until the broker takes it. False: the broker has been away for too long."""
+        """Hold an unsent call until the broker takes it. Returns False if the broker has been away for too long."""
         if self._able and not self._unsent:  # the first call without room
             self._lost_at = self._clock.monotonic()
         left = self._lost_at + PATIENCE - self._clock.monotonic()
@@ -305,14 +297,15 @@ class Outgoing:
         broker drops expired messages as a whole."""
         if not self._gathered:
             asyncio.get_running_loop().call_soon(self._send_gathered)
-        key = (waiting.route.topic, waiting.left_ms)
-        together = self._gathered.get(key)
-        if together is None:
-            self._gathered[key] = [waiting]
-        else:
-            together.append(waiting)
+        self._gathered.setdefault((waiting.route.topic, waiting.left_ms), []).append(waiting)
 
-    def _send_gathered(self) -> None:
+    def _send_gathered(self, before: int = 0) -> None:
+        """Under load the calls wait for one more turn as long as each turn adds to them, because fuller messages are
+        less work for the broker. `before` is their number at the last turn."""
+        count = sum(map(len, self._gathered.values()))
+        if before < count < min(MAX_CALLS, len(self._calls)):
+            asyncio.get_running_loop().call_soon(self._send_gathered, count)
+            return
         gathered, self._gathered = self._gathered, {}
         for (topic, left_ms), together in gathered.items():
             still = [waiting for waiting in together if self._calls.get(waiting.id) is waiting]

@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from io import BytesIO
 from typing import Protocol
 
 from meshq.core.call import Call
@@ -26,7 +27,7 @@ class Pictures(Protocol):
 
 
 TooMuch = Callable[[str, str], Problem | None]
-"""Why this queue of this service takes no more messages."""
+"""(service, queue) -> why the queue takes no more messages, or None."""
 
 
 MAX_CALLED = 10_000
@@ -40,9 +41,9 @@ class Usage:
 
     def __init__(self) -> None:
         self._sent: dict[str, float] = {}
-        """Topic -> the last message to it."""
+        """Topic -> the time of the last message to it."""
         self._told: dict[str, float] = {}
-        """Topic -> the last report of it."""
+        """Topic -> the time of its last report."""
 
     def note(self, topic: str, now: float) -> None:
         if topic in self._sent or len(self._sent) < MAX_CALLED:
@@ -52,7 +53,7 @@ class Usage:
         self._sent.pop(topic, None)
 
     def due(self, now: float) -> list[str]:
-        """The topics to report now: those with a message since their last report, which is a while ago."""
+        """The topics to report now: those that got a message since their last report, at least TELL_EVERY ago."""
         return [
             topic
             for topic, sent in self._sent.items()
@@ -100,8 +101,8 @@ class Sender:
 
     def is_queue_coming(self, call: Call, topic: str, since: float) -> bool:
         """Whether to send an unroutable call again after QUEUE_COMES, because an instance may not have declared its
-        queue yet. `since`: when the call came. Not with an ordering key, because the next message of the key would
-        overtake it."""
+        queue yet. `since` is when the call came. A call with an ordering key is not sent again, because the next
+        message of its key would overtake it."""
         waits = not call.key and self.clock.monotonic() < since + QUEUE_PATIENCE
         return waits and is_starting(topic, self.pictures.picture)
 
@@ -129,24 +130,25 @@ class Randomness:
     rest of its message."""
 
     def __init__(self) -> None:
-        self._page = b""
+        self._page = BytesIO()
 
     def __call__(self, size: int) -> bytes:
         """`size` random bytes, at most PAGE."""
-        if len(self._page) < size:
-            self._page = os.urandom(PAGE)
-        taken, self._page = self._page[:size], self._page[size:]
+        taken = self._page.read(size)
+        if len(taken) < size:
+            self._page = BytesIO(os.urandom(PAGE))
+            taken = self._page.read(size)
         return taken
 
 
 DENIED_FOR = 5.0
 ANSWERS_DENIED_FOR = 60.0
-"""How long a denied topic is not tried again, and a service that we may not answer: longer, because callers choose
-when."""
+"""Seconds for which a denial is remembered. A denied answer is remembered longer, because callers decide when we
+answer."""
 MOST_UNANSWERED = 5
 UNPROVED = "?"
-"""The key of answers to callers whose name the broker does not prove. If it refuses the answers to MOST_UNANSWERED
-services, it is denied too: such a caller can give another name each time."""
+"""The key of answers to callers whose name the broker does not prove. Once the broker refuses answers to
+MOST_UNANSWERED services, this key is denied too: such a caller can give another name each time."""
 
 
 class Denials:
@@ -156,7 +158,7 @@ class Denials:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._known: dict[tuple[str, str], tuple[float, Problem]] = {}
-        """(Exchange, destination or "" for all) -> (end, answer)."""
+        """(Exchange, destination or "" for all) -> (end of the denial, problem)."""
 
     def add(self, exchange: str, key: str, reason: str) -> Problem:
         """The broker refuses messages for this place; with the key "", for the whole exchange."""
@@ -193,7 +195,7 @@ LIMIT = 100_000
 """The most ready messages in one queue, unless the route policy of its service sets a limit."""
 LOOK_EVERY = 2.0
 FORGOTTEN_AFTER = 5
-"""After so many looks without a message to it, a queue is forgotten."""
+"""A queue is forgotten after this many looks without a message to it."""
 MAX_QUEUES = 1000
 ASK_WITHIN = 10.0
 

@@ -1,20 +1,21 @@
-"""Calls whose callers wait. A call is in a table from the moment before it is sent until it has its one answer. Later
-answers are counted and dropped.
+"""Waited calls. A call is in a table from just before it is sent until it has its one answer. Later answers are counted
+and dropped.
 
-The number of calls to each topic and their fates are reported for scaling (core/reports.py), because the broker drops
-expired calls without counting them."""
+The calls to each topic and their fates are counted for scaling (core/reports.py), because the broker drops expired
+calls without counting them."""
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from meshq.core import celery
 from meshq.core.call import as_response
 from meshq.core.congestion import Congestion
 from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse
+from meshq.core.http import HttpResponse, error_code
 from meshq.core.instances import State, panics
 from meshq.core.journal import is_meant
 from meshq.core.message import CONTENT_TYPE, DecodeError, Fault, Message, Response, decode
@@ -28,13 +29,27 @@ from meshq.ports import Clock, Delivery
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 MAX_WAITING = 10_000
 MAX_WAITING_BYTES = 128 * 2**20
 """The most waiting calls, and the bytes of their messages. Beyond either: `overloaded`."""
 SHARE_PER_SERVICE = 0.5
 """The part of MAX_WAITING for one service, so that a slow service cannot shut out others."""
 MAX_ANSWER = 4 * 2**20
-"""The most bytes of an answer of a client without meshq. Others have a sidecar that bounds their answers."""
+"""The most bytes of an answer from a client without meshq. Other answers are limited by their sidecar."""
+MAX_EXPECTED = 10_000
+"""The most durable calls whose callers wait."""
+
+Told = Callable[[Response | Fault | None], None]
+"""Called with the answer, or with None if none came in time."""
+
+
+class Expected(NamedTuple):
+    """A durable call whose caller waits for a while. The call goes on in any case."""
+
+    service: str
+    told: Told
 
 
 class WaitedCalls:
@@ -50,26 +65,28 @@ class WaitedCalls:
         self._congestion: dict[str, Congestion] | None = None
         self._most = MAX_WAITING
         self._max_answer = max_answer
-        self._timer = DeadlineTimer(sender.clock, self._expire)
+        self._timer = DeadlineTimer(sender.clock, self._calls, self._expire)
+        self._expected: PendingCalls[Expected] = PendingCalls(MAX_EXPECTED, 0)
+        self._expected_timer = DeadlineTimer(sender.clock, self._expected, lambda expected: expected.told(None))
         self._counts = CallCounts()
         # Where every service has a broker user of its own name, a reply proves who sent it.
         self._proves = sender.broker.user == sender.service
-        self.expected = Expected(sender.clock)
         sender.broker.open_replies(sender.service, sender.instance, self)
         self._outgoing = Outgoing(sender, self._calls, self._refuse)
 
     def __len__(self) -> int:
         """The number of callers that wait."""
-        return len(self._calls) + len(self.expected)
+        return len(self._calls) + len(self._expected)
 
     def allow(self, calls: int, size: int) -> None:
-        """Replace MAX_WAITING and MAX_WAITING_BYTES. From now on calls are refused that a service cannot answer in time."""
+        """Replace MAX_WAITING and MAX_WAITING_BYTES. From now on, also refuse calls that their service cannot answer in
+        time."""
         self._congestion = {} if self._congestion is None else self._congestion
         self._most = calls
         self._calls.bound(calls, size)
 
     def find(self, ident: str) -> list[Waiting]:
-        """Those that are meant (core/journal.py)."""
+        """The waiting calls whose id matches `ident` (core/journal.py)."""
         return [waiting for each, waiting in self._calls.entries() if is_meant(each, ident)]
 
     def by_topic(self) -> dict[str, Calls]:
@@ -77,8 +94,8 @@ class WaitedCalls:
         return self._counts.by_topic((each for _, each in self._calls.entries()), self._clock.monotonic())
 
     def send(self, waiting: Waiting, *, whole: bool) -> Problem | None:
-        """Send a call and wait for the answer. `whole`: for the usual time. Returns why the call cannot be sent; its
-        caller has no answer then."""
+        """Send a call and wait for its answer. `whole` means that no deadline shortens its timeout. Returns a problem
+        if the call cannot be sent; `waiting.done` is not called then."""
         ident, seconds_left = waiting.id, waiting.left_ms / 1000
         deadline = waiting.since + seconds_left
         service = waiting.call.address.service
@@ -109,8 +126,18 @@ class WaitedCalls:
         """The caller has gone."""
         waiting = self._take(ident)
         if waiting is not None:
-            self._counts.answered(waiting)
+            self._counts.ended(waiting)
             self._sender.ended(waiting.call, ident, waiting.route.topic, "hung-up", waiting.since)
+
+    def expect(self, ident: str, service: str, seconds: float, told: Told) -> None:
+        """Wait for the answer of `service` to a durable call. `told` is called once, unless `stop_expecting` comes
+        first. Raises Full."""
+        deadline = self._clock.monotonic() + seconds
+        self._expected.open(ident, deadline, 0, Expected(service, told))
+        self._expected_timer.watch(deadline)
+
+    def stop_expecting(self, ident: str) -> None:
+        self._expected.resolve(ident)
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
         if delivery.content_type != CONTENT_TYPE:
@@ -126,7 +153,7 @@ class WaitedCalls:
             self._on_message(message, delivery.user_id)
 
     def _on_plain(self, ident: str, delivery: Delivery) -> None:
-        """A client without meshq answers. Only who got the call knows its id."""
+        """Take the answer of a client without meshq. Only a receiver of the call knows its id."""
         waiting = self._calls.get(ident)
         if waiting is None or waiting.plain is None:
             self._metrics.count("late_reply")
@@ -137,7 +164,7 @@ class WaitedCalls:
             self._answer(waiting, response)
 
     def _read_plain(self, waiting: Waiting, delivery: Delivery) -> HttpResponse | None:
-        """None: the answer is still to come."""
+        """Returns None if the final answer is still to come."""
         worker, size = waiting.route.worker, len(delivery.body)
         if size <= self._max_answer:
             try:
@@ -154,23 +181,21 @@ class WaitedCalls:
     def on_unroutable(self, message_id: str) -> None:
         for ident in self._outgoing.unpack(message_id):
             waiting = self._calls.get(ident)
-            if waiting is not None:
-                plain = waiting.plain is not None
-                if not plain and self._sender.is_queue_coming(waiting.call, waiting.route.topic, waiting.since):
-                    self._metrics.count("asked_again")
-                    asyncio.get_running_loop().call_later(QUEUE_COMES, self._outgoing.send_late, ident, 0)
-                    continue
-                self._take(ident)
-                self._metrics.count("unroutable")
-                self._sender.usage.forget(waiting.route.topic)
-                self._counts.forget(waiting)
-                call = waiting.call
-                problem = (
-                    unheard(waiting.call.address.service, waiting.place.exchange, waiting.place.key)
-                    if plain
-                    else unroutable(call.address, self._sender.pictures.picture, call.key)
-                )
-                self._answer(waiting, problem.as_response())
+            if waiting is None:
+                continue
+            call, topic = waiting.call, waiting.route.topic
+            if waiting.plain is not None:
+                problem = unheard(call.address.service, waiting.place.exchange, waiting.place.key)
+            elif self._sender.is_queue_coming(call, topic, waiting.since):
+                self._metrics.count("asked_again")
+                asyncio.get_running_loop().call_later(QUEUE_COMES, self._outgoing.send_late, ident, 0)
+                continue
+            else:
+                problem = unroutable(call.address, self._sender.pictures.picture, call.key)
+            self._metrics.count("unroutable")
+            self._sender.usage.forget(topic)
+            self._counts.forget(waiting)
+            self._refuse(ident, problem)
 
     def on_unconfirmed(self, message_id: str) -> None:
         for ident in self._outgoing.unpack(message_id):
@@ -201,8 +226,8 @@ class WaitedCalls:
                 self._refuse(ident, problem)
 
     def on_sends_lost(self) -> None:
-        """The last calls may not have reached the broker: ask again if that is safe. Others just wait, because
-        replies still arrive."""
+        """The last calls may not have reached the broker: ask again if that is safe. The other calls keep waiting,
+        because replies still arrive."""
         for ident, waiting in self._outgoing.sent():
             if waiting.may_repeat:
                 self._outgoing.ask_again(ident)
@@ -211,9 +236,11 @@ class WaitedCalls:
         if not isinstance(message, Response | Fault):
             self._metrics.count("undecodable")
             return
-        waiting = self._calls.get(message.id)
-        service = self.expected.service(message.id) if waiting is None else waiting.call.address.service
-        if not service:
+        if (waiting := self._calls.get(message.id)) is not None:
+            service = waiting.call.address.service
+        elif (expected := self._expected.get(message.id)) is not None:
+            service, told = expected
+        else:
             self._metrics.count("late_reply")
             return
         if self._proves and user_id != service:
@@ -221,7 +248,8 @@ class WaitedCalls:
             self._metrics.count("forged_reply")
             return
         if waiting is None:
-            self.expected.tell(message)
+            self._expected.resolve(message.id)
+            told(message)
             return
         self._take(message.id)
         if self._congestion is not None:
@@ -249,26 +277,18 @@ class WaitedCalls:
         if waiting is not None:
             self._answer(waiting, problem.as_response())
 
-    def _answer(self, waiting: Waiting, response: HttpResponse) -> None:
-        self._counts.answered(waiting)
-        self._respond(waiting, response)
-
-    def _respond(self, waiting: Waiting, response: HttpResponse) -> None:
-        if waiting.route.told:
-            tell(response.headers, waiting.route.told)
+    def _answer(self, waiting: Waiting, response: HttpResponse, *, expired: bool = False) -> None:
+        self._counts.ended(waiting, expired=expired)
+        tell(response.headers, waiting.route.told)
         response.headers.append((b"Meshq-Message-Id", waiting.id.encode()))
-        error = next((v.decode() for n, v in response.headers if n == b"Meshq-Error"), "")
-        code = error or str(response.status)
+        code = error_code(response) or str(response.status)
         self._sender.ended(waiting.call, waiting.id, waiting.route.topic, code, waiting.since)
         waiting.done(response)
 
-    def _expire(self) -> float | None:
-        for waiting in self._calls.expire(self._clock.monotonic()):
-            self._forget(waiting)
-            self._counts.expired(waiting)
-            problem = Problem(Code.DEADLINE, self._why_no_answer(waiting), retryable=waiting.may_repeat)
-            self._respond(waiting, problem.as_response())
-        return self._calls.next_deadline()
+    def _expire(self, waiting: Waiting) -> None:
+        self._forget(waiting)
+        problem = Problem(Code.DEADLINE, self._why_no_answer(waiting), retryable=waiting.may_repeat)
+        self._answer(waiting, problem.as_response(), expired=True)
 
     def _why_no_answer(self, waiting: Waiting) -> str:
         name = waiting.call.address.service
@@ -286,60 +306,13 @@ class WaitedCalls:
         return waited
 
 
-MAX_EXPECTED = 10_000
+class DeadlineTimer(Generic[T]):
+    """Removes each of the `calls` at its deadline, and gives it to `expired`. `watch` must get every new deadline."""
 
-Told = Callable[[Response | Fault | None], None]
-"""None: there was no answer in time."""
-
-
-class _Waiting(NamedTuple):
-    service: str
-    told: Told
-
-
-class Expected:
-    """Answers to durable calls whose callers wait for a while. The calls go on in any case."""
-
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, calls: PendingCalls[T], expired: Callable[[T], None]) -> None:
         self._clock = clock
-        self._waiting: PendingCalls[_Waiting] = PendingCalls(MAX_EXPECTED, 0)
-        self._timer = DeadlineTimer(clock, self._expire)
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def expect(self, message_id: str, service: str, seconds: float, told: Told) -> None:
-        """Wait for the answer of `service`. `told` is called once, unless `forget` comes first. Raises Full."""
-        deadline = self._clock.monotonic() + seconds
-        self._waiting.open(message_id, deadline, 0, _Waiting(service, told))
-        self._timer.watch(deadline)
-
-    def service(self, message_id: str) -> str:
-        """The service whose answer is expected, or ""."""
-        waiting = self._waiting.get(message_id)
-        return "" if waiting is None else waiting.service
-
-    def tell(self, answer: Response | Fault) -> None:
-        waiting = self._waiting.resolve(answer.id)
-        if waiting is not None:
-            waiting.told(answer)
-
-    def forget(self, message_id: str) -> None:
-        self._waiting.resolve(message_id)
-
-    def _expire(self) -> float | None:
-        for waiting in self._waiting.expire(self._clock.monotonic()):
-            waiting.told(None)
-        return self._waiting.next_deadline()
-
-
-class DeadlineTimer:
-    """Calls `due` when a watched deadline has passed. `due` returns the next deadline or None. Deadlines are seconds
-    of the monotonic clock."""
-
-    def __init__(self, clock: Clock, due: Callable[[], float | None]) -> None:
-        self._clock = clock
-        self._due = due
+        self._calls = calls
+        self._expired = expired
         self._timer: asyncio.TimerHandle | None = None
         self._at = 0.0
 
@@ -353,7 +326,9 @@ class DeadlineTimer:
 
     def _fire(self) -> None:
         self._timer = None
-        following = self._due()
+        for call in self._calls.expire(self._clock.monotonic()):
+            self._expired(call)
+        following = self._calls.next_deadline()
         if following is not None:
             self.watch(following)
 
@@ -382,39 +357,29 @@ class CallCounts:
             count = self._topics[topic] = _Count()
         count.sent += 1
 
-    def answered(self, waiting: Waiting) -> None:
-        """The call has an answer, or its caller has gone."""
-        if (count := self._of(waiting)) is not None:
-            count.answered += 1
-
-    def expired(self, waiting: Waiting) -> None:
-        if (count := self._of(waiting)) is not None:
-            count.expired += 1
+    def ended(self, waiting: Waiting, *, expired: bool = False) -> None:
+        """The call has an answer, has lost its caller, or has `expired`."""
+        if not waiting.call.key and (count := self._topics.get(waiting.route.topic)) is not None:
+            count.expired += expired
+            count.answered += not expired
 
     def forget(self, waiting: Waiting) -> None:
-        """The topic does not exist."""
+        """Forget the call's topic, which does not exist."""
         if not waiting.call.key:
             self._topics.pop(waiting.route.topic, None)
 
     def by_topic(self, waiting: Iterable[Waiting], now: float) -> dict[str, Calls]:
         """`waiting` are the present calls, the oldest first. `now` is by the monotonic clock."""
-        open_now: dict[str, int] = {}
+        open_now = Counter[str]()
         oldest: dict[str, float] = {}
         for each in waiting:
             if not each.call.key:
                 topic = each.route.topic
-                open_now[topic] = open_now.get(topic, 0) + 1
+                open_now[topic] += 1
                 oldest.setdefault(topic, each.since)
         return {
             topic: Calls(
-                count.sent,
-                count.answered,
-                count.expired,
-                open_now.get(topic, 0),
-                max(0.0, now - oldest.get(topic, now)),
+                count.sent, count.answered, count.expired, open_now[topic], max(0.0, now - oldest.get(topic, now))
             )
             for topic, count in self._topics.items()
         }
-
-    def _of(self, waiting: Waiting) -> _Count | None:
-        return None if waiting.call.key else self._topics.get(waiting.route.topic)

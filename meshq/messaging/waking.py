@@ -1,9 +1,9 @@
-"""Tells the scaling signals at once about messages to a service without instances. If the registry does not take
-this, it is dropped: the broker's counts show the same a few seconds later."""
+"""Tells the scaling signals at once about messages to a service without instances. A report that the registry does not
+take is dropped: the broker's counts show the same a few seconds later."""
 
 from contextlib import suppress
 
-from meshq.ports import Clock, Registry, RegistryAway
+from meshq.ports import Announced, Clock, Registry, RegistryAway
 from meshq.tasks import Tasks
 
 EVERY = 1.0
@@ -18,12 +18,12 @@ class Waking:
         self._clock = clock
         self._tasks = tasks
         self._told: dict[str, float] = {}
-        """Topic -> its last report, the oldest first."""
+        """Topic -> the time of its last report, the oldest first."""
         self._due: list[str] = []
         self._telling = False
 
     def wake(self, topic: str) -> None:
-        """Somebody sends to `topic`."""
+        """Report that a message was sent to `topic`."""
         now = self._clock.monotonic()
         last = self._told.get(topic)
         if last is not None and now < last + EVERY:
@@ -46,6 +46,6 @@ class Waking:
             while self._due:
                 due, self._due = self._due, []
                 with suppress(RegistryAway):
-                    await self._registry.wake(due)
+                    await self._registry.announce(Announced.WAKES, due)
         finally:
             self._telling = False

@@ -1,5 +1,4 @@
-"""`meshq signals`: how many replicas each version of each service should have, for KEDA, an HPA, Prometheus, people,
-and Deployments."""
+"""`meshq signals`: decides how many replicas each service version needs. See docs/architecture.md, "Scaling"."""
 
 GRPC_PORT = 3591
 HTTP_PORT = 3592

@@ -1,9 +1,10 @@
-"""Lets several replicas of `meshq signals` give one answer: that of the replica that has run for longest. All count the
-same messages, but only this one remembers earlier needs. Otherwise a client that asks different replicas in turn would
-start and end pods for ever.
+"""Makes the replicas of `meshq signals` give one answer: that of the oldest replica. All count the same messages, but
+only the oldest remembers all earlier demand. Without this, a client that asks them in turn would start and stop pods
+forever.
 
-After each look and each wake, the leading replica tells its decisions to the others through the registry. They stop
-following a replica that is silent. A new replica continues from the last ordered number, whoever ordered it."""
+After each look and each wake, that replica publishes its decisions through the registry. The others stop following it
+when it falls silent. A new replica continues from the last number that any replica ordered.
+"""
 
 import json
 import logging
@@ -11,13 +12,13 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from meshq.core.scaling.values import STALE_AFTER
-from meshq.ports import Clock, Registry, RegistryAway
+from meshq.ports import BEGINNING, Announced, Clock, Registry, RegistryAway
 from meshq.scaling.figures import Wishes
 
 log = logging.getLogger(__name__)
 
 ORDERED_WITHIN = 600.0
-"""Seconds after which an ordered number means nothing to a new replica."""
+"""Seconds after which a new replica ignores a number that was ordered."""
 
 Answers = Mapping[tuple[str, Wishes], int]
 """Replicas by topic and by the client's wishes."""
@@ -25,19 +26,19 @@ Answers = Mapping[tuple[str, Wishes], int]
 
 class Word(NamedTuple):
     since_ms: int
-    """When it began to look. The replica that began first is followed."""
+    """When the replica began sampling."""
     by: str
     at_ms: int
     answers: Answers
 
     @property
     def rank(self) -> tuple[int, str]:
-        """The lowest is followed."""
+        """The replica with the lowest rank is followed."""
         return self.since_ms, self.by
 
 
 class Agreeing:
-    """`name` is this replica's. `speaks`: others may follow it."""
+    """`name` identifies this replica. Others may follow it only if `speaks` is true."""
 
     def __init__(self, registry: Registry, clock: Clock, name: str, *, speaks: bool) -> None:
         self._registry = registry
@@ -49,12 +50,13 @@ class Agreeing:
         self._last: Word | None = None
         """The last word of another replica."""
         self._heard_at = 0.0
-        """When it was told, by this machine's clock."""
+        """When `_last` was published, by this machine's monotonic clock."""
         self._after = ""
 
     def looks(self) -> None:
-        """To be called with each look. A replica that has not looked for a while begins anew, because it remembers no
-        more than the others."""
+        """Call at each look. A replica that has paused loses its seniority, because it remembers no more than the
+        others.
+        """
         now = self._clock.mesh_ms()
         if self._since_ms is None or now - self._looked_ms > STALE_AFTER * 1000:
             self._since_ms = now
@@ -76,7 +78,7 @@ class Agreeing:
             return
         word = Word(self._since_ms, self._name, self._clock.mesh_ms(), answers)
         try:
-            await self._registry.tell_answers(_written(word))
+            await self._registry.announce(Announced.ANSWERS, [_written(word)])
         except RegistryAway as error:
             log.debug("decisions cannot be shared with other replicas: %s", error)
 
@@ -84,11 +86,11 @@ class Agreeing:
         """Wait for another replica's word, for at most `timeout` seconds. Returns whether one came. Raises
         RegistryAway."""
         first = not self._after
-        self._after, text = await self._registry.answers(self._after, timeout)
-        word = _read(text)
+        self._after, told = await self._registry.announced(Announced.ANSWERS, self._after or BEGINNING, timeout)
+        word = _read(told[-1]) if told else None
         if word is None or word.by == self._name:
             return False
-        # The first word may be old; the others come at once.
+        # The first word may be old; later ones arrive as they are published.
         age = max(0, self._clock.mesh_ms() - word.at_ms) / 1000 if first else 0.0
         self._last, self._heard_at = word, self._clock.monotonic() - age
         return True
@@ -101,7 +103,7 @@ def _written(word: Word) -> str:
 
 
 def _read(text: str) -> Word | None:
-    """None for an unreadable text, or one of another version."""
+    """None if the text is malformed or comes from another version of meshq."""
     try:
         since_ms, by, at_ms, answers = json.loads(text)
         return Word(since_ms, by, at_ms, {(topic, Wishes(*wishes)): int(count) for topic, *wishes, count in answers})

@@ -1,13 +1,16 @@
-"""The program `meshq signals`: it looks at a mesh, serves the decisions, and scales Deployments if it is told to, until
-SIGTERM."""
+"""The `meshq signals` program: samples a mesh, serves the decisions and, if configured, scales Deployments."""
 
+import asyncio
 import logging
 import os
+import re
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
 import uvloop
 
@@ -24,16 +27,14 @@ from meshq.core.instances import Instance, Snapshot
 from meshq.core.names import instance_id, parse_topic
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.ports import Clock
-from meshq.scaling import figures as scaling_figures
-from meshq.scaling.direct.deployments import DirectScaler
-from meshq.scaling.direct.drains import Drains
-from meshq.scaling.external_metrics import external_metrics_owner
+from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment, parse_targets
+from meshq.scaling.external_metrics import why_not_served
+from meshq.scaling.figures import GAUGES, LABELS, rows
 from meshq.scaling.http import HttpApi
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.sampler import Leading, ListQueues, Sampler
-from meshq.scaling.settings import SignalsSettings
-from meshq.settings import BadSettings, SettingFault, noting
-from meshq.settings.servers import tls_files
+from meshq.settings import BadSettings, SettingFault, noting, servers
+from meshq.settings.servers import ServerSettings, tls_files
 from meshq.tasks import Tasks, told_to_stop
 
 if TYPE_CHECKING:
@@ -45,10 +46,62 @@ logger = logging.getLogger(__name__)
 LAST_ANSWERS = 1.0
 """Seconds to answer the last requests."""
 
+_SERVICE = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class SignalsSettings:
+    server: ServerSettings
+    management_url: str
+    """The URL of the broker's management API; "" to guess it."""
+    prometheus_urls: str
+    """Comma-separated URLs of all broker nodes, to get figures without the management API; "" for none."""
+    targets: tuple[ScaledDeployment, ...]
+    """The Deployments to scale in direct mode."""
+    tls: ServerFiles | None
+    """For the gRPC server and the API of external metrics."""
+    service: str
+    """This server's Kubernetes Service as `namespace/name`, to check whether another one serves the external metrics;
+    "" skips the check.
+    """
+
+
+def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
+    """Raises BadSettings, which lists all faults at once."""
+    faults: list[SettingFault] = []
+    targets: tuple[ScaledDeployment, ...] = ()
+    with noting(faults, "MESHQ_SIGNALS_DIRECT"):
+        targets = parse_targets(environment.get("MESHQ_SIGNALS_DIRECT", ""))
+    files = ("MESHQ_SIGNALS_CERT", "MESHQ_SIGNALS_KEY", "MESHQ_SIGNALS_CLIENT_CA")
+    cert, key, client_ca = (Path(environment[name]) if environment.get(name) else None for name in files)
+    if (cert is None) != (key is None):
+        faults.append(
+            SettingFault("MESHQ_SIGNALS_CERT", "set both MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY, or neither")
+        )
+    if client_ca is not None and cert is None:
+        faults.append(
+            SettingFault(
+                "MESHQ_SIGNALS_CLIENT_CA",
+                "checking the clients' certificates needs TLS: set MESHQ_SIGNALS_CERT too",
+            )
+        )
+    service = environment.get("MESHQ_SIGNALS_SERVICE", "")
+    if service and _SERVICE.fullmatch(service) is None:
+        faults.append(SettingFault("MESHQ_SIGNALS_SERVICE", f"{service[:80]!r} is not of the form namespace/name"))
+    return SignalsSettings(
+        servers.read(environment, faults),
+        environment.get("MESHQ_MANAGEMENT_URL", ""),
+        environment.get("MESHQ_PROMETHEUS_URLS", ""),
+        targets,
+        None if cert is None or key is None else ServerFiles(cert, key, client_ca),
+        service,
+    )
+
 
 def kubernetes_of_pod(environment: Mapping[str, str]) -> "Kubernetes":
-    """Imports the adapter only here, because that takes three seconds and more memory than everything else. Raises
-    ClusterFault outside of a pod."""
+    """Imports the adapter lazily: the import takes three seconds and more memory than all the rest. Raises ClusterFault
+    outside a pod.
+    """
     from meshq.adapters.kubernetes import Kubernetes, in_cluster
 
     return Kubernetes(in_cluster(environment))
@@ -69,7 +122,6 @@ class SignalsServer:
         clock: Clock,
         environment: Mapping[str, str] = os.environ,
         cluster: Callable[[Mapping[str, str]], "Kubernetes"] = kubernetes_of_pod,
-        on_failure: Callable[[], None] = lambda: None,
     ) -> None:
         server, faults = settings.server, list[SettingFault]()
         tls = tls_files(environment)
@@ -79,15 +131,13 @@ class SignalsServer:
             self._store = choose.store(server.registry_url, server.mesh, clock, tls)
         with noting(faults, "MESHQ_BROKER_URL"):
             queues, missing = _figures(settings, clock)
-        if settings.cert is not None and settings.key is not None:
+        if settings.tls is not None:
             with noting(faults, "MESHQ_SIGNALS_CERT"):
-                self._tls = load_server_files(ServerFiles(settings.cert, settings.key, settings.client_ca))
+                self._tls = load_server_files(settings.tls)
         if faults:
             raise BadSettings(faults)
-        self.failed = False
-        """Whether a task that should never end has ended. The served figures would stay as they were, and nobody could
-        see that."""
-        self._on_failure = on_failure
+        self.work: list[asyncio.Task[None]] = []
+        """The background tasks. Before `close`, a task ends only if it crashes."""
         self._settings = settings
         self._clock = clock
         self._environment = environment
@@ -97,41 +147,26 @@ class SignalsServer:
         self._stack = AsyncExitStack()
 
     async def start(self, listen: str, ports: SignalsPorts) -> SignalsPorts:
-        """Returns the ports. 0 asks for a free one; the port of HTTPS is 0 if it is not served. Raises BadSettings."""
+        """Returns the bound ports; pass 0 for a free one. `https` is 0 if HTTPS is not served. Raises BadSettings."""
         tasks = Tasks()
         self._stack.push_async_callback(self._store.close)
         self._stack.push_async_callback(self._registry.close)
         self._stack.push_async_callback(tasks.close)
-        await self._registry.open()
         await self._store.open()
         bound = await self._serve(listen, ports)
         direct = await self._direct()
-        tasks.start(self._for_ever(self._role.run()), "hold the lease of the leader")
-        tasks.start(self._for_ever(self._sampler.run()), "look at the mesh")
+        self.work.append(tasks.start(self._role.run(), "hold the lease of the leader"))
+        self.work.append(tasks.start(self._sampler.run(), "look at the mesh"))
         if direct is not None:
-            tasks.start(self._for_ever(direct.run()), "scale Deployments")
+            self.work.append(tasks.start(direct.run(), "scale Deployments"))
         return bound
 
     async def close(self) -> None:
         await self._stack.aclose()
 
-    async def _for_ever(self, work: Coroutine[Any, Any, None]) -> None:
-        try:
-            await work
-        except Exception:
-            self.failed = True
-            self._on_failure()
-            raise
-
     async def _serve(self, listen: str, ports: SignalsPorts) -> SignalsPorts:
         sampler = self._sampler
-        metrics = SignalMetrics(
-            scaling_figures.GAUGES,
-            scaling_figures.LABELS,
-            lambda: scaling_figures.rows(sampler),
-            lambda: sampler.leading,
-            __version__,
-        )
+        metrics = SignalMetrics(GAUGES, LABELS, lambda: rows(sampler), lambda: sampler.leading, __version__)
         sampler.on_look(metrics.pass_took)
         api = HttpApi(sampler, metrics.render, CONTENT_TYPE)
         keda, http = KedaServer(KedaScaler(sampler)), Server()
@@ -151,8 +186,9 @@ class SignalsServer:
         """The direct mode, if there are Deployments to scale. Raises BadSettings."""
         if not self._settings.targets:
             return None
+        drains = Drains(lambda name: instances(self._sampler.picture, name), self._registry.order_drain, self._clock)
         try:
-            direct = DirectScaler(self._sampler, self._kubernetes(), self._settings.targets, self._drains())
+            direct = DirectScaler(self._sampler, self._kubernetes(), self._settings.targets, drains)
         except ClusterFault as fault:
             raise BadSettings([SettingFault("MESHQ_SIGNALS_DIRECT", str(fault))]) from fault
         try:
@@ -170,22 +206,18 @@ class SignalsServer:
         return cluster
 
     async def _is_ours(self) -> bool:
-        """Whether no other server has the cluster's external metrics, as far as this server knows its own Service."""
+        """False only if another Service is known to serve the cluster's external metrics."""
         own = self._settings.service
         if not own:
             return True
         try:
-            reason = await external_metrics_owner(self._kubernetes(), own)
+            reason = why_not_served(await self._kubernetes().external_metrics(), own)
         except ClusterFault as fault:
             logger.warning("%s; so it is unknown whether another server has the external metrics", fault)
             return True
         if reason:
             logger.error("%s; HTTPS is not served", reason)
         return not reason
-
-    def _drains(self) -> Drains:
-        sampler, registry = self._sampler, self._registry
-        return Drains(lambda name: instances(sampler.picture, name), registry.order_drain, self._clock)
 
 
 def instances(picture: Snapshot, name: str) -> Sequence[Instance]:
@@ -194,7 +226,7 @@ def instances(picture: Snapshot, name: str) -> Sequence[Instance]:
 
 
 def _figures(settings: SignalsSettings, clock: Clock) -> tuple[ListQueues, Callable[[], str]]:
-    """The broker's figures, and why some of them are missing ("" if none is known to be). Raises ValueError."""
+    """Returns two functions: one lists the broker's queues, one says why figures are missing. Raises ValueError."""
     broker = settings.server.broker_url
     if settings.prometheus_urls:
         prometheus = RabbitPrometheus(broker, settings.prometheus_urls, clock)
@@ -209,15 +241,16 @@ async def _bound(option: str, port: int, listen: Callable[[int], Awaitable[int]]
         raise BadSettings([SettingFault(option, f"port {port}: {error.strerror or error}")]) from error
 
 
-def run(settings: SignalsSettings, listen: str, ports: SignalsPorts) -> bool:
+def run(listen: str, ports: SignalsPorts) -> bool:
     """Returns False if the server failed. Raises BadSettings."""
+    settings = read_settings(os.environ)
     logs.configure(settings.server.log_level, settings.server.log_format)
     return uvloop.run(_run(settings, listen, ports))
 
 
 async def _run(settings: SignalsSettings, listen: str, ports: SignalsPorts) -> bool:
     stop = told_to_stop()
-    server = SignalsServer(settings, SystemClock(), on_failure=stop.set)
+    server = SignalsServer(settings, SystemClock())
     try:
         bound = await server.start(listen, ports)
         https = f", HTTPS on {bound.https}" if bound.https else ""
@@ -231,8 +264,10 @@ async def _run(settings: SignalsSettings, listen: str, ports: SignalsPorts) -> b
         )
         for target in settings.targets:
             logger.info("%s follows %s", target.name, target.topic)
+        for task in server.work:  # after a crash the server would go on serving frozen figures unnoticed
+            task.add_done_callback(lambda _: stop.set())
         await stop.wait()
         logger.info("stopping")
+        return not any(task.done() for task in server.work)
     finally:
         await server.close()
-    return not server.failed

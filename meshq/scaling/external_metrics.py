@@ -1,41 +1,40 @@
-"""The Kubernetes External Metrics API, which a HorizontalPodAutoscaler without KEDA asks through the kube-apiserver.
+"""The Kubernetes External Metrics API, which an HPA without KEDA queries through the kube-apiserver.
 
 A mesh has no namespaces, so every namespace sees all topics. An HPA adds up the figures. So if the figure of one topic
 is stale or unknown, the whole answer is a 503, on which the HPA leaves the replicas as they are; a partial sum would be
 too low.
 
-A cluster has only one server of this API, and KEDA brings its own. So before serving it, this program checks whether
-another server has it.
+A cluster has only one server of this API, and KEDA brings its own. So `meshq signals` first checks that no other server
+is registered.
 """
 
-import json
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 from urllib.parse import parse_qs, unquote
 
-from meshq.core.http import HttpRequest, HttpResponse, as_json
-from meshq.scaling.figures import ARRIVAL_RATE, LABELS, OLDEST_AGE, Signal, Signals, desired, labels, term, why_unknown
+from meshq.core.http import READS, HttpRequest, HttpResponse, as_json
+from meshq.scaling.figures import LABELS, Signals, labels, values, why_unknown
 
 GROUP = "external.metrics.k8s.io"
 VERSION = "v1beta1"
 GROUP_VERSION = f"{GROUP}/{VERSION}"
 PATHS = ("/apis", "/openapi")
 """The paths that a kube-apiserver asks for."""
-READS = (b"GET", b"HEAD")
 
 _BASE = f"/apis/{GROUP_VERSION}"
 _NAMESPACES = f"{_BASE}/namespaces/"
 _KIND = "ExternalMetricValueList"
 
-METRICS: dict[str, Callable[[Signal], float | None]] = {
-    "meshq-desired-replicas": desired,
-    "meshq-waiting-messages": lambda signal: signal.sample.waiting,
-    "meshq-arrival-rate": lambda signal: term(signal, ARRIVAL_RATE),
-    "meshq-oldest-age-seconds": lambda signal: term(signal, OLDEST_AGE),
+METRICS = {
+    "meshq-desired-replicas": "desired_replicas",
+    "meshq-waiting-messages": "ready_messages",
+    "meshq-arrival-rate": "arrival_rate",
+    "meshq-oldest-age-seconds": "oldest_age_seconds",
 }
+"""External metric -> the gauge with the same figure."""
 
 
 def is_ours(path: str) -> bool:
@@ -56,13 +55,12 @@ def answer(signals: Signals, request: HttpRequest) -> HttpResponse:
 
 
 def _values(signals: Signals, metric: str, query: str) -> HttpResponse:
-    value = METRICS.get(metric)
-    if value is None:
+    if metric not in METRICS:
         return _status(
             404, "NotFound", f"{metric[:100]!r} is not a metric of meshq; choose from {', '.join(METRICS)}", metric
         )
     try:
-        selector = parse_selector(parse_qs(query).get("labelSelector", [""])[-1])
+        selector = parse_label_selector(parse_qs(query).get("labelSelector", [""])[-1])
     except ValueError as error:
         return _status(400, "BadRequest", f"labelSelector: {error}")
     found = [signal for signal in signals.all() if matches(selector, dict(zip(LABELS, labels(signal), strict=True)))]
@@ -70,8 +68,8 @@ def _values(signals: Signals, metric: str, query: str) -> HttpResponse:
         return _status(503, "ServiceUnavailable", signals.fault)
     items = []
     for signal in found:
-        figure = None if signal.decision.stale else value(signal)
-        if figure is None or not math.isfinite(figure):
+        figure = values(signal).get(METRICS[metric])
+        if figure is None:
             return _status(503, "ServiceUnavailable", f"{metric} is unknown for {why_unknown(signals, signal)}")
         items.append(
             {
@@ -103,10 +101,10 @@ def _status(code: int, reason: str, message: str, metric: str = "") -> HttpRespo
     }
     if metric:
         body["details"] = {"name": metric[:100], "group": GROUP, "kind": "externalmetrics"}
-    headers = [(b"Content-Type", b"application/json")]
+    response = as_json(body, code)
     if code == 405:
-        headers.append((b"Allow", b"GET, HEAD"))
-    return HttpResponse(code, headers, json.dumps(body).encode() + b"\n")
+        response.headers.append((b"Allow", b"GET, HEAD"))
+    return response
 
 
 _VERSIONED = {"groupVersion": GROUP_VERSION, "version": VERSION}
@@ -125,15 +123,10 @@ _DISCOVERY: dict[str, dict[str, Any]] = {
 }
 
 
-class Registrations(Protocol):
-    async def external_metrics(self) -> str | None:
-        """`namespace/service` of the server, None if there is none. May raise ClusterFault."""
-
-
-async def external_metrics_owner(cluster: Registrations, own: str) -> str:
-    """Why this server must not serve external metrics; "" if it may. `own` is its Service as `namespace/name`. Raises
-    ClusterFault if that is unknown."""
-    owner = await cluster.external_metrics()
+def why_not_served(owner: str | None, own: str) -> str:
+    """Why this server must not serve external metrics; "" if it may. `owner` is the Service that serves them now and
+    `own` is this server's, both as `namespace/name`.
+    """
     if owner is None or owner == own:
         return ""
     return (
@@ -156,8 +149,7 @@ _ONE_VALUE = re.compile(_VALUE, re.ASCII)
 
 
 class Requirement(NamedTuple):
-    """The label `key` has one of `values`; `negated`: it has none of them, or is absent. `values` None: it exists, or
-    does not."""
+    """The label `key` must have one of `values`, or just exist if `values` is None. `negated` inverts the test."""
 
     key: str
     values: frozenset[str] | None
@@ -169,15 +161,12 @@ class Requirement(NamedTuple):
         return found is not self.negated
 
 
-Selector = tuple[Requirement, ...]
-
-
-def matches(selector: Selector, labels: Mapping[str, str]) -> bool:
+def matches(selector: Sequence[Requirement], labels: Mapping[str, str]) -> bool:
     return all(requirement.holds(labels) for requirement in selector)
 
 
-def parse_selector(text: str) -> Selector:
-    """ "" selects everything. Raises ValueError."""
+def parse_label_selector(text: str) -> tuple[Requirement, ...]:
+    """An empty selector matches everything. Raises ValueError."""
     if len(text) > MAX_SELECTOR:
         raise ValueError(f"a label selector is at most {MAX_SELECTOR} characters long")
     if not text.strip():
@@ -196,10 +185,10 @@ def _requirement(match: "re.Match[str]") -> Requirement:
     if match["absent"]:
         return Requirement(match["missing"], None, negated=True)
     if match["set"]:
-        values = frozenset(value.strip() for value in match["values"].split(","))
-        if faulty := [value for value in values if _ONE_VALUE.fullmatch(value) is None]:
+        listed = frozenset(value.strip() for value in match["values"].split(","))
+        if faulty := [value for value in listed if _ONE_VALUE.fullmatch(value) is None]:
             raise ValueError(f"{faulty[0][:60]!r} cannot be the value of a label")
-        return Requirement(match["key"], values, match["set"] == "notin")
+        return Requirement(match["key"], listed, match["set"] == "notin")
     if match["compare"]:
         return Requirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
     return Requirement(match["key"], None, negated=False)

@@ -1,6 +1,6 @@
 """The latest decision for every topic, for all servers of `meshq signals`, and the gauges of `/metrics`.
 
-A stale or unknown figure has no value and no series: a 0 would be taken for a figure (KEDA issue 7180)."""
+A stale or unknown figure has no value and no series: a 0 would be mistaken for a measurement (KEDA issue 7180)."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,7 +12,7 @@ from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
 
 
 class Wishes(NamedTuple):
-    """A client's changes to the service's own scaling policy. The fields are ScalingPolicy's; None leaves a field."""
+    """A client's overrides for the fields of the service's ScalingPolicy. None keeps the service's value."""
 
     wait: float | None = None
     quantile: float | None = None
@@ -54,12 +54,13 @@ class Signal:
 
 class Signals(Protocol):
     def of_topic(self, topic: str, wishes: Wishes = NO_WISHES) -> Signal | None:
-        """None if the topic is unknown, or was not sampled yet. New wishes are answered from the samples so far, and
-        forgotten ten minutes after the last question. The name of a service alone stands for its current major version,
-        with those that replace it (whole.py)."""
+        """None if the topic is unknown or has not been sampled yet. New wishes are answered from the stored samples and
+        forgotten ten minutes after their last use. A bare service name stands for its current major version and the
+        versions that are replacing it (workloads.py).
+        """
 
     def of_service(self, service: str) -> Sequence[Signal]:
-        """For all its major versions, the lowest first."""
+        """One signal for each major version, the lowest first."""
 
     def all(self) -> Sequence[Signal]: ...
 
@@ -69,15 +70,16 @@ class Signals(Protocol):
 
     @property
     def leading(self) -> bool | None:
-        """Whether this replica of the server acts; None if no replica acts."""
+        """Whether this replica of the server holds the lease; None if it takes no part in the election."""
 
     @property
     def leader(self) -> str:
         """The name of the leading replica, "" if it is unknown."""
 
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
-        """Call back with a topic after each new decision for it: after each look, and at once when a message came for a
-        topic without replicas. Returns a function that ends this."""
+        """Calls `callback(topic)` after each look, and at once when a message arrives for a topic without replicas.
+        Returns a function that unsubscribes.
+        """
 
 
 LABELS = ("service", "version", "topic")
@@ -102,7 +104,7 @@ def labels(signal: Signal) -> tuple[str, str, str]:
 
 
 def rows(signals: Signals) -> Iterator[tuple[tuple[str, ...], Mapping[str, float]]]:
-    """For every topic its labels, and gauge -> value."""
+    """Yields each topic's labels and its values by gauge name."""
     for signal in signals.all():
         yield labels(signal), values(signal)
 
@@ -110,15 +112,15 @@ def rows(signals: Signals) -> Iterator[tuple[tuple[str, ...], Mapping[str, float
 def values(signal: Signal) -> dict[str, float]:
     if signal.decision.stale:
         return {"signal_stale": 1.0}
-    sample = signal.sample
+    sample, terms = signal.sample, signal.decision.terms
     all_there_is = {
         "desired_replicas": desired(signal),
         "replicas": sample.replicas,
         "ready_messages": sample.waiting,
         "in_flight_messages": sample.in_flight,
-        "arrival_rate": term(signal, ARRIVAL_RATE),
-        "service_seconds": term(signal, SERVICE_SECONDS),
-        "oldest_age_seconds": term(signal, OLDEST_AGE),
+        "arrival_rate": terms.get(ARRIVAL_RATE),
+        "service_seconds": terms.get(SERVICE_SECONDS),
+        "oldest_age_seconds": terms.get(OLDEST_AGE),
         "signal_stale": 0.0,
     }
     return {name: float(value) for name, value in all_there_is.items() if value is not None and math.isfinite(value)}
@@ -127,16 +129,12 @@ def values(signal: Signal) -> dict[str, float]:
 ARRIVAL_RATE = "arrivalRate"
 SERVICE_SECONDS = "serviceSeconds"
 OLDEST_AGE = "oldestAgeSeconds"
-"""Names of terms of a Decision."""
+"""Keys of `Decision.terms`."""
 
 
 def desired(signal: Signal) -> int | None:
     """None if the decision is stale or unknown."""
     return None if signal.decision.stale else signal.decision.desired
-
-
-def term(signal: Signal, name: str) -> float | None:
-    return signal.decision.terms.get(name)
 
 
 def why_unknown(signals: Signals, signal: Signal) -> str:

@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
+from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path, plain_text
 from meshq.core.scaling.policy import policy_as_json
 from meshq.core.scaling.values import Decision, Sample
 from meshq.core.units import rounded
@@ -36,7 +36,7 @@ class HttpApi:
         answer = self._found(path)
         if answer is None:
             return no_such_path(HERE)
-        if request.method not in external_metrics.READS:
+        if request.method not in READS:
             return method_not_allowed(b"GET, HEAD", "read-only")
         return answer()
 
@@ -46,7 +46,7 @@ class HttpApi:
         return {
             SCALE: self._scale,
             "/metrics": lambda: HttpResponse(200, [(b"Content-Type", self._metrics_type)], self._metrics()),
-            "/livez": lambda: HttpResponse(200, [(b"Content-Type", b"text/plain; charset=utf-8")], b"ok\n"),
+            "/livez": lambda: plain_text(b"ok\n"),
             "/readyz": self._readyz,
         }.get(path)
 
@@ -64,8 +64,9 @@ class HttpApi:
         return as_json([explain(signal) for signal in found])
 
     def _readyz(self) -> HttpResponse:
-        """It stays ready after the first figures. A server without figures is better than none: an APIService without a
-        server also keeps namespaces from being deleted."""
+        """Stays ready once it has had figures. A server without figures is better than none: an APIService without a
+        server also blocks the deletion of namespaces.
+        """
         fault = self._signals.fault
         self._was_ready = self._was_ready or not fault or bool(self._signals.all())
         body = {
@@ -79,7 +80,7 @@ class HttpApi:
 
 
 def status(signal: Signal) -> dict[str, Any]:
-    """JSON of `meshq scale status`. For stale figures `desired` is the number that stays."""
+    """The JSON of `meshq scale status`. With stale figures, `desired` is the number being held."""
     found = {"service": signal.service, "version": signal.version, "topic": signal.topic}
     return {**found, **_decided(signal.sample, signal.decision)}
 
@@ -99,9 +100,12 @@ def _decided(sample: Sample, decision: Decision) -> dict[str, Any]:
 
 
 def explain(signal: Signal) -> dict[str, Any]:
-    """`status`, and the reasons for the decision. `oldestAgeIsBound`: the oldest message is at most so old, because
-    waited calls that expire may have overtaken others. `countedAt` is when the broker counted, `reportedAt` when the
-    earliest of the instances' reports was made. `past` has the decisions that changed something. `counts` are sums for clients that ask twice; they may begin anew."""
+    """`status` plus the reasons for the decision.
+
+    `oldestAgeIsBound` marks the age as an upper bound, because expiring waited calls may have overtaken other messages.
+    `countedAt` is the time of the broker's count and `reportedAt` that of the oldest instance report. `past` lists the
+    decisions that changed something. `counts` are running totals, which may reset.
+    """
     sample, decision = signal.sample, signal.decision
     return {
         **status(signal),
@@ -118,10 +122,10 @@ def explain(signal: Signal) -> dict[str, Any]:
 
 
 def _counts(sample: Sample) -> dict[str, float | None]:
-    """`arrived`: the messages that left, and those that are there. The other sums are reported by instances."""
-    known = None if sample.counted_at is None else (sample.done, sample.waiting, sample.in_flight)
+    """`arrived` counts the messages that have left plus those still present. Instances report the other totals."""
+    parts = (sample.done, sample.waiting, sample.in_flight)
     return {
-        "arrived": None if known is None or None in known else sum(each or 0 for each in known),
+        "arrived": None if sample.counted_at is None or None in parts else sum(each or 0 for each in parts),
         "handled": sample.handled,
         "busySeconds": sample.busy,
         "busySquares": sample.busy_squares,
@@ -130,5 +134,5 @@ def _counts(sample: Sample) -> dict[str, float | None]:
 
 
 def _date(signal: Signal, at: float | None) -> str | None:
-    """Times of a sample have their own clock, so only their distance counts."""
+    """Converts a time on the samples' clock to a timestamp in mesh time."""
     return None if at is None else timestamp(signal.at_ms - round((signal.sample.at - at) * 1000))

@@ -1,5 +1,4 @@
-"""Signals for occasional questions. Sampling begins with the first question, and ends when no question has come for a
-while."""
+"""Signals on demand. Sampling starts with the first request and stops KEEP seconds after the last."""
 
 import asyncio
 from typing import Any
@@ -10,13 +9,13 @@ from meshq.scaling.sampler import Sampler
 from meshq.tasks import Tasks
 
 KEEP = 600.0
-"""Seconds after the last question for which sampling goes on: earlier samples make a better answer."""
+"""Seconds that sampling continues after the last request, because earlier samples improve the next answer."""
 LOOKS = 2
 """A rate needs two looks."""
 
 
 class OnDemand:
-    """`runs`: the sampler runs already."""
+    """Pass `runs=True` if the sampler is already running."""
 
     def __init__(self, sampler: Sampler, clock: Clock, *, runs: bool = False) -> None:
         self._sampler = sampler
@@ -24,20 +23,20 @@ class OnDemand:
         self._runs = runs
         self._tasks = Tasks()
         self._asked_at = 0.0
-        self._looking = False
-        self._looks = 0
-        self._looked = asyncio.Event()
-        """Set after each look, and then replaced by a new event."""
+        self._looking: asyncio.Task[None] | None = None
+        self._answerable = asyncio.Event()
+        """Set after LOOKS looks, or when the looks end before that."""
 
     async def rows(self, service: str | None) -> list[dict[str, Any]]:
         """JSON of `meshq scale status`, or of `meshq scale explain` for one service. The first answer takes as long as
         two looks. Raises OSError if nothing is known."""
         self._asked_at = self._clock.monotonic()
-        if not self._looking and not self._runs:
-            self._looking = True
-            self._tasks.start(self._look(), "look at the queues")
-        while self._looks < LOOKS and self._looking:
-            await self._looked.wait()
+        if not self._runs:
+            if self._looking is None or self._looking.done():
+                self._answerable = answerable = asyncio.Event()
+                self._looking = self._tasks.start(self._look(), "look at the queues")
+                self._looking.add_done_callback(lambda _: answerable.set())
+            await self._answerable.wait()
         sampler = self._sampler
         found = sampler.all() if service is None else sampler.of_service(service)
         if not found and sampler.fault:
@@ -46,20 +45,12 @@ class OnDemand:
 
     async def close(self) -> None:
         await self._tasks.close()
-        self._looking = False  # needed if the first look had not begun
-        self._tell()
 
     async def _look(self) -> None:
-        try:
-            while self._clock.monotonic() - self._asked_at < KEEP:
-                await self._sampler.look()
-                self._looks += 1
-                self._tell()
-                await asyncio.sleep(self._sampler.every)
-        finally:
-            self._looking, self._looks = False, 0
-            self._tell()
-
-    def _tell(self) -> None:
-        self._looked.set()
-        self._looked = asyncio.Event()
+        looks = 0
+        while self._clock.monotonic() - self._asked_at < KEEP:
+            await self._sampler.look()
+            looks += 1
+            if looks == LOOKS:
+                self._answerable.set()
+            await asyncio.sleep(self._sampler.every)

@@ -1,5 +1,5 @@
-"""Finds the work that only an instance of this workload can do. It decides whether the workload may sleep, and how many
-replicas it needs.
+"""Finds the work that only this workload's instances can do, which decides whether it may sleep and how many replicas
+it needs.
 
 Work is found by its owner, not by its queue:
 
@@ -11,13 +11,13 @@ Work is found by its owner, not by its queue:
 A delayed message belongs to no service yet: when it is due it enters one of these queues and wakes the service. But an
 instance that failed at a message is kept for the next attempt. Dead letters wait for people."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
 from meshq.core.instances import State
-from meshq.core.reports import Report
+from meshq.core.reports import Calls, Report
 from meshq.core.topology import is_broadcast, is_partition, read_name, results_service
 from meshq.ports import QueueStats
 from meshq.scaling.workloads import Topic
@@ -30,7 +30,7 @@ Reports = Mapping[tuple[str, str], Report]
 
 
 class SharedCounts(NamedTuple):
-    """The messages that all replicas share. None: unknown for at least one queue."""
+    """Counts of the messages that all replicas share. A count is None if it is unknown for any queue."""
 
     waiting: int | None = 0
     in_flight: int | None = 0
@@ -39,14 +39,14 @@ class SharedCounts(NamedTuple):
     calls: int = 0
     """Waited calls among the waiting messages: they may expire."""
     single: Mapping[str, int] = MappingProxyType({})
-    """Queue -> its messages, for queues whose messages go to one replica at a time."""
+    """Queue -> message count, for queues that deliver to one replica at a time."""
 
 
 UNKNOWN = SharedCounts(None, None, None)
 
 
 class MeshFigures:
-    """The results of one look, by owner. None: the look brought nothing."""
+    """The results of one look, grouped by owner. An argument is None if its server did not answer."""
 
     def __init__(self, queues: Iterable[QueueStats] | None, reports: Reports | None) -> None:
         self.reports = reports
@@ -61,10 +61,25 @@ class MeshFigures:
         """Topic -> a service that waits for an instance of it."""
         self.others: dict[str, QueueStats] = {}
         """By queue: logs, and queues and streams of clients without meshq."""
+        self.calls: dict[str, dict[str, Calls]] = defaultdict(dict)
+        """Topic -> caller -> its counts."""
+        self.spooled: Counter[str] = Counter()
+        """By topic."""
+        self.returned: dict[str, dict[str, float]] = defaultdict(dict)
+        """Topic -> instance of its service -> waited calls that it gave back, also while it drained."""
         for queue in queues or ():
             self._sort(queue)
-        for (service, _), report in (reports or {}).items():
-            self.awaited |= dict.fromkeys(report.awaits, service)
+        for (service, ident), report in (reports or {}).items():
+            self._note(service, ident, report)
+
+    def _note(self, service: str, ident: str, report: Report) -> None:
+        self.awaited |= dict.fromkeys(report.awaits, service)
+        self.spooled.update(report.spooled)
+        for topic, counts in report.calls.items():
+            self.calls[topic][f"{service}/{ident} {topic}"] = counts
+        for topic, work in report.work.items():
+            if topic.rpartition(".v")[0] == service:
+                self.returned[topic][f"{ident} {topic}"] = work.returned
 
     def _sort(self, queue: QueueStats) -> None:
         name = read_name(queue.queue)
@@ -76,11 +91,12 @@ class MeshFigures:
             (self.own if is_broadcast(queue.queue) else self.shared)[name.topic].append(queue)
 
 
-def messages(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> SharedCounts | None:
-    """The messages that the workload's replicas share. A topic may have no queue yet, unless an instance takes its
-    messages. `existing`: the queues of clients without meshq from which it takes."""
+def messages(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> SharedCounts:
+    """Counts the messages that the workload's replicas share. A topic without queues counts as empty, or as unknown if
+    it has a ready instance. `existing` names the non-meshq queues that it consumes.
+    """
     if not mesh.knows_queues:
-        return None
+        return UNKNOWN
     queues = [queue for name in topic.takes for queue in mesh.shared.get(name, ())]
     if not queues and any(each.state is State.READY for each in topic.instances):
         return UNKNOWN
@@ -95,8 +111,9 @@ def messages(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> S
 
 
 def besides(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> str | None:
-    """The other work for this workload, in words; "" for none, None if that is unknown. Messages in `existing` queues
-    wake nobody, so one instance stays for them."""
+    """Describes the workload's other work; "" for none, None if unknown. Messages in `existing` queues cannot wake a
+    workload, so one instance stays up for them.
+    """
     if not mesh.knows_queues or mesh.reports is None:
         return None
     for name in topic.takes:
@@ -123,7 +140,7 @@ def besides(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> st
 
 
 def _replayed(topic: Topic, mesh: MeshFigures) -> Iterable[tuple[str, int]]:
-    """The logs that its replay subscriptions copy, and how far they came. A subscription that is gone has no queue."""
+    """Yields each log that a replay subscription copies, and its progress. A removed subscription has no queue."""
     reports = mesh.reports or {}
     for queue in mesh.shared.get(topic.name, ()):
         if (report := reports.get((topic.service, f":{queue.queue}"))) is not None:
@@ -131,8 +148,9 @@ def _replayed(topic: Topic, mesh: MeshFigures) -> Iterable[tuple[str, int]]:
 
 
 def _is_single(queue: QueueStats) -> bool:
-    """Whether its messages go to one replica at a time. If the broker does not say so, the name does, except for
-    `exclusive` subscriptions."""
+    """Whether the queue delivers to one replica at a time. If the broker does not say, the name decides, which misses
+    `exclusive` subscriptions.
+    """
     return is_partition(queue.queue) if queue.single is None else queue.single
 
 

@@ -3,29 +3,29 @@
 If a server does not answer, its figures are unknown, never 0. A wake (a message to a topic without replicas) does not
 wait for the next sample.
 
-Several replicas of the server sample and answer independently, and decide the same from the same counts. Only the one
-with the lease acts."""
+Each replica of the server samples on its own, and agreeing.py aligns their answers. Only the lease holder acts."""
 
 import asyncio
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TypeVar
 
 from meshq.core import names
 from meshq.core.continued import Continued
 from meshq.core.instances import Current, ServiceRecord, Snapshot, State
 from meshq.core.reports import Reported
-from meshq.core.scaling.values import EVERY, USUAL, ScalingPolicy
-from meshq.ports import Clock, QueueStats, Registry, RegistryAway, Store, StoreAway
+from meshq.core.scaling.values import EVERY, ScalingPolicy
+from meshq.ports import Announced, Clock, QueueStats, Registry, RegistryAway, Store, StoreAway
 from meshq.restoring import Restoring
 from meshq.scaling.agreeing import Agreeing
 from meshq.scaling.figures import NO_WISHES, Signal, Wishes
 from meshq.scaling.sampling import Observation, Sampling
 from meshq.scaling.table import SignalTable
-from meshq.scaling.whole import Wholes, wholes
-from meshq.scaling.workloads import Topic, topics
+from meshq.scaling.workloads import Topic, Wholes, topics, wholes
+from meshq.tasks import in_time
 
 logger = logging.getLogger(__name__)
 LEASE = 15.0
@@ -42,7 +42,7 @@ class Leading:
         self._store = store
 
     async def run(self) -> None:
-        """While the store is away nobody leads, because another replica may have got the lease."""
+        """This replica stops leading while the store is unreachable, because another may have taken the lease."""
         while True:
             was = self.now
             try:
@@ -57,50 +57,44 @@ class Leading:
 
 
 ANSWERS_WITHIN = 4.0
-"""Seconds. Later answers do not count for the look."""
+"""Seconds that a look waits for each server."""
 WAKES_WAIT = 20.0
 AGAIN = 1.0
-"""Seconds until an absent registry is asked again for wakes."""
+"""Seconds between retries while the registry is unreachable."""
 
 T = TypeVar("T")
 ListQueues = Callable[[], Awaitable[Sequence[QueueStats]]]
 """Every queue of the broker with its figures. Raises OSError if no server answers."""
 
 
+@dataclass(eq=False)
 class Sampler:
-    """`run` looks and decides until it is cancelled. `own_policy` is for topics without a scaling policy. `role`: this
-    replica among several, None if there is only one. `missing`: why figures are missing from an answer, "" if none are
-    known to be. `speaks`: other replicas may follow this one."""
+    """`run` looks and decides until it is cancelled."""
 
-    def __init__(
-        self,
-        list_queues: ListQueues,
-        registry: Registry,
-        clock: Clock,
-        *,
-        every: float = EVERY,
-        own_policy: Callable[[Topic], ScalingPolicy | None] = lambda topic: None,
-        role: Leading | None = None,
-        missing: Callable[[], str] = lambda: "",
-        speaks: bool = True,
-    ) -> None:
-        self.every = every
-        """Seconds between two looks."""
+    list_queues: ListQueues
+    registry: Registry
+    clock: Clock
+    every: float = EVERY
+    """Seconds between two looks."""
+    own_policy: Callable[[Topic], ScalingPolicy | None] = lambda topic: None
+    """The fallback for topics without a scaling policy."""
+    role: Leading | None = None
+    """The leader election; None if there is only one replica."""
+    missing: Callable[[], str] = lambda: ""
+    """Returns why the broker's answer lacks figures; "" if it seems complete."""
+    speaks: bool = True
+    """Whether other replicas may follow this one."""
+
+    def __post_init__(self) -> None:
         self.pass_seconds: float | None = None
-        """Of the last look; None before the first."""
-        self._list_queues = list_queues
-        self._registry = registry
-        self._clock = clock
-        self._own_policy = own_policy
-        self._role = role
-        self._missing = missing
+        """The duration of the last look; None before the first."""
         self._sampling = Sampling()
         self._wholes = Wholes()
         self._sleeping = Sleeping()
         self._table = SignalTable(self._policy)
         self._continued = Continued()
-        self._restoring = Restoring(registry)
-        self._agreeing = Agreeing(registry, clock, secrets.token_hex(4), speaks=speaks)
+        self._restoring = Restoring(self.registry)
+        self._agreeing = Agreeing(self.registry, self.clock, secrets.token_hex(4), speaks=self.speaks)
         self._faults: dict[str, str] = {}
         """Question -> why there was no answer."""
         self._callbacks: list[Callable[[str], None]] = []
@@ -110,27 +104,24 @@ class Sampler:
         return self._table.signal(topic, wishes)
 
     def of_service(self, service: str) -> list[Signal]:
-        return self._signals(self._table.of_service(service))
+        return self._table.signals(service)
 
     def all(self) -> list[Signal]:
-        return self._signals(self._table.names())
-
-    def _signals(self, names: Sequence[str]) -> list[Signal]:
-        return [signal for name in names if (signal := self._table.signal(name)) is not None]
+        return self._table.signals()
 
     @property
     def fault(self) -> str:
         if self.pass_seconds is None:
             return "nothing was counted yet: try again in a moment"
-        return "; ".join(dict.fromkeys(filter(None, (*self._faults.values(), self._missing()))))
+        return "; ".join(dict.fromkeys(filter(None, (*self._faults.values(), self.missing()))))
 
     @property
     def leading(self) -> bool | None:
-        return None if self._role is None else self._role.now
+        return None if self.role is None else self.role.now
 
     @property
     def leader(self) -> str:
-        return self._role.owner if self._role is not None and self._role.now else ""
+        return self.role.owner if self.role is not None and self.role.now else ""
 
     @property
     def picture(self) -> Snapshot:
@@ -141,7 +132,7 @@ class Sampler:
         return lambda: self._callbacks.remove(callback)
 
     def on_look(self, callback: Callable[[float], None]) -> None:
-        """`callback` gets the seconds of each look. It replaces an earlier one."""
+        """`callback` receives the duration of each look in seconds. It replaces any earlier callback."""
         self._look_took = callback
 
     def _tell(self, topic: str) -> None:
@@ -155,33 +146,33 @@ class Sampler:
             group.create_task(self._follow_answers())
 
     async def _look_for_ever(self) -> None:
-        due = self._clock.monotonic()
+        due = self.clock.monotonic()
         while True:
             await self.look()
-            due = max(due + self.every, self._clock.monotonic())
-            await asyncio.sleep(due - self._clock.monotonic())
+            due = max(due + self.every, self.clock.monotonic())
+            await asyncio.sleep(due - self.clock.monotonic())
 
     async def look(self) -> None:
-        begun = self._clock.monotonic()
+        begun = self.clock.monotonic()
         self._agreeing.looks()
         queues, picture, reports, _ = await asyncio.gather(
-            self._ask("queues", self._list_queues()),
-            self._ask("registry", self._registry.snapshot()),
-            self._ask("reports", self._registry.reports()),
+            self._ask("queues", self.list_queues()),
+            self._ask("registry", self.registry.snapshot()),
+            self._ask("reports", self.registry.reports()),
             self._hear(),
         )
         if picture is not None:
-            self._continued.see(picture, self._clock.monotonic())
+            self._continued.see(picture, self.clock.monotonic())
         self._decide(queues, picture, reports)
         if (word := self._agreeing.followed) is not None:
-            self._table.adopt(word.answers)  # at once: nobody may be told what this replica alone would say
+            self._table.adopt(word.answers)  # at once, so that no client sees this replica's own decision
         else:
-            await self._tell_others()
+            await in_time(self._agreeing.tell(self._table.answers()), ANSWERS_WITHIN)
         self._table.remember()
-        self.pass_seconds = self._clock.monotonic() - begun
+        self.pass_seconds = self.clock.monotonic() - begun
         self._look_took(self.pass_seconds)
-        for name in self._table.names():
-            self._tell(name)
+        for signal in self._table.signals():
+            self._tell(signal.topic)
         if picture is not None:
             await self._restoring.put_back(self._continued.lost)
             await self._say_who_sleeps()
@@ -190,20 +181,20 @@ class Sampler:
         self, queues: Sequence[QueueStats] | None, picture: Snapshot | None, reports: Sequence[Reported] | None
     ) -> None:
         wanted = topics(self.picture)
-        seen = Observation(self._clock.monotonic(), queues, picture, reports)
+        seen = Observation(self.clock.monotonic(), queues, picture, reports)
         samples = self._sampling.samples(wanted, seen, {each.name: self._table.lead(each.name) for each in wanted})
         whole = wholes(self.picture, wanted)
         samples |= self._wholes.samples(whole, samples)
-        self._table.take([*wanted, *(topic for topic, _ in whole)], samples, self._clock.mesh_ms())
+        self._table.take([*wanted, *(topic for topic, _ in whole)], samples, self.clock.mesh_ms())
 
     async def _say_who_sleeps(self) -> None:
-        now = self._clock.monotonic()
+        now = self.clock.monotonic()
         for name, service in self.picture.services.items():
             wanted = None if service.current is None else self._table.wanted(names.topic(name, service.current.major))
             due = self._sleeping.record_due(service, wanted, now)
             if due is not None:
                 with suppress(RegistryAway):  # the next look tries again
-                    await self._registry.keep_current(name, due)
+                    await self.registry.keep_current(name, due)
 
     async def _ask(self, what: str, answer: Awaitable[T]) -> T | None:
         try:
@@ -219,14 +210,8 @@ class Sampler:
         return found
 
     async def _hear(self) -> None:
-        with suppress(RegistryAway, TimeoutError):
-            async with asyncio.timeout(ANSWERS_WITHIN):
-                await self._agreeing.hear(0)
-
-    async def _tell_others(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(ANSWERS_WITHIN):
-                await self._agreeing.tell(self._table.answers())
+        with suppress(RegistryAway):
+            await in_time(self._agreeing.hear(0), ANSWERS_WITHIN)
 
     async def _follow_answers(self) -> None:
         while True:
@@ -244,12 +229,12 @@ class Sampler:
         after = ""
         while True:
             try:
-                after, woken = await self._registry.woken(after, WAKES_WAIT)
+                after, woken = await self.registry.announced(Announced.WAKES, after, WAKES_WAIT)
             except RegistryAway:
                 await asyncio.sleep(AGAIN)
                 continue
             for topic in woken:
-                woke = self._table.wake(topic, self._clock.monotonic(), self._clock.mesh_ms())
+                woke = self._table.wake(topic, self.clock.monotonic(), self.clock.mesh_ms())
                 if woke is not None:
                     logger.info("%s has no replica and a message", topic)
                     self._tell(woke)
@@ -257,32 +242,35 @@ class Sampler:
 
     def _policy(self, topic: Topic) -> ScalingPolicy:
         policy = self.picture.policies.get(topic.service)
-        said = None if policy is None else policy.scale
-        return (said.of(topic.major) if said is not None else self._own_policy(topic)) or USUAL.of(topic.major)
+        if policy is not None and policy.scale is not None:
+            return policy.scale.of(topic.major)
+        return self.own_policy(topic) or ScalingPolicy()
 
 
 COMES_WITHIN = 60.0
-"""Seconds for the first replica of a woken major version to appear. Then another ready version takes its place."""
+"""Seconds that a woken major version has to start a replica before another ready version takes its place."""
 
 
 class Sleeping:
-    """Whether a service's current major version was scaled to zero by its signals. Then it has not ended, and its calls
-    wake it (core/current.py)."""
+    """Tracks whether a service's current major version was scaled to zero by its signals. Such a version is asleep, not
+    retired, and calls wake it (core/current.py).
+    """
 
     def __init__(self) -> None:
         self._woken: dict[str, float] = {}
-        """Service -> since when its current major version should have a replica and has none."""
+        """Service -> the time since which its current major version has been waiting for a replica."""
 
     def record_due(self, service: ServiceRecord, wanted: int | None, at: float) -> Current | None:
-        """The record that the registry should have instead; None if its record is right. `wanted`: replicas of the
-        current major version, None if unknown."""
+        """The record to write to the registry; None if the present one is right. `wanted` is the desired replica count
+        of the current major version, None if unknown.
+        """
         kept = service.current
         if kept is None or wanted is None:
             return None
         there = bool(service.of_major(kept.major))
         if there or not wanted:
             self._woken.pop(service.name, None)
-        if not wanted:  # before the last replica goes, if another major version could take its place
+        if not wanted:  # mark it before the last replica goes, if another major version could take its place
             asleep = kept.asleep or not there or len(service.majors) > 1
         elif there:
             asleep = False

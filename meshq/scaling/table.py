@@ -12,13 +12,13 @@ from meshq.scaling.figures import NO_WISHES, Decided, Signal, Wishes
 from meshq.scaling.workloads import Topic
 
 KEPT = 24
-"""Samples of each topic, for clients with new wishes."""
+"""Samples kept per topic, to answer clients with new wishes."""
 REMEMBERED = 30
-"""Decisions of each topic that changed something."""
+"""Past decisions kept per topic. Only those that changed something count."""
 FORGOTTEN = 600.0
-"""Seconds after which wishes are dropped that no client has any more."""
+"""Seconds after which unused wishes are dropped."""
 MAX_WISHES = 20
-"""For one topic. More can only be a mistake; the oldest make room."""
+"""Per topic. More can only be a mistake; the least recently used are evicted."""
 
 
 @dataclass(slots=True)
@@ -34,14 +34,13 @@ class _Followed:
 class _Row:
     topic: Topic
     policy: ScalingPolicy
-    at: float
     at_ms: int
     samples: deque[Sample] = field(default_factory=lambda: deque(maxlen=KEPT))
     followed: dict[Wishes, _Followed] = field(default_factory=lambda: {NO_WISHES: _Followed()})
     past: deque[Decided] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
     leads: Leads = field(default_factory=Leads)
     woken_at: float | None = None
-    """When a message came while it had no replica, since the last sample."""
+    """When the topic was woken; None if it has not been since the last sample."""
 
 
 class SignalTable:
@@ -54,7 +53,7 @@ class SignalTable:
         """Topic -> the rows whose replicas take its messages."""
 
     def lead(self, topic: str) -> float | None:
-        """Seconds that starts have taken; None if none was measured."""
+        """The measured start-up time in seconds; None if no start was measured."""
         row = self._rows.get(topic)
         return None if row is None else row.leads.lead
 
@@ -63,10 +62,8 @@ class SignalTable:
         rows = {}
         for topic in topics:
             sample, policy = samples[topic.name], self._policy(topic)
-            row = self._rows.get(topic.name)
-            if row is None:
-                row = _Row(topic, policy, sample.at, at_ms)
-            row.topic, row.policy, row.at, row.at_ms, row.woken_at = topic, policy, sample.at, at_ms, None
+            row = self._rows.get(topic.name) or _Row(topic, policy, at_ms)
+            row.topic, row.policy, row.at_ms, row.woken_at = topic, policy, at_ms, None
             row.samples.append(sample)
             _advance(row, sample)
             rows[topic.name] = row
@@ -76,9 +73,8 @@ class SignalTable:
                 self._takers.setdefault(name, []).append(row)
 
     def wake(self, topic: str, at: float, at_ms: int) -> str | None:
-        """A message came for the topic. Returns the topic that gets a replica for it; None if one exists."""
-        rows = self._takers.get(topic, ())
-        woken = [row.topic.name for row in rows if self._wake(row, at, at_ms)]
+        """Handles a message for `topic`. Returns the topic that is woken for it; None if none was asleep."""
+        woken = [row.topic.name for row in self._takers.get(topic, ()) if self._wake(row, at, at_ms)]
         return woken[0] if woken else None
 
     def _wake(self, row: _Row, at: float, at_ms: int) -> bool:
@@ -94,7 +90,7 @@ class SignalTable:
         return woke
 
     def remember(self) -> None:
-        """The decisions that are told now, once all replicas agree."""
+        """Adds the current decisions to the history. Call it after adopting another replica's decisions."""
         for row in self._rows.values():
             now = Decided(row.at_ms, row.samples[-1], row.followed[NO_WISHES].decision)
             if not row.past or _numbers(row.past[-1]) != _numbers(now):
@@ -108,7 +104,7 @@ class SignalTable:
         return min(known) if known and len(known) == len(decisions) else None
 
     def answers(self) -> dict[tuple[str, Wishes], int]:
-        """The decisions that may be told, by topic and wishes."""
+        """The decisions that are known and fresh, by topic and wishes."""
         return {
             (name, wishes): followed.decision.desired
             for name, row in self._rows.items()
@@ -124,8 +120,7 @@ class SignalTable:
             row = self._rows.get(name)
             if row is None or row.woken_at is not None:
                 continue
-            followed = row.followed.get(wishes) or _begun(row, wishes)
-            followed.asked_at = row.at
+            followed = _asked(row, wishes)
             if followed.decision.desired != number or followed.decision.stale:
                 followed.memory = replace(followed.memory, desired=number)
                 followed.decision = agreed(followed.decision, number)
@@ -134,32 +129,18 @@ class SignalTable:
 
     def signal(self, topic: str, wishes: Wishes = NO_WISHES) -> Signal | None:
         row = self._rows.get(topic)
-        if row is None:
-            return None
-        followed = row.followed.get(wishes)
-        if followed is None:
-            followed = _begun(row, wishes)
-        followed.asked_at = row.at
-        where = row.topic
-        return Signal(
-            where.service,
-            where.major,
-            where.name,
-            where.version,
-            wishes.applied(row.policy),
-            row.samples[-1],
-            followed.decision,
-            row.at_ms,
-            row.past,
-        )
+        return None if row is None else _signal(row, wishes)
 
-    def names(self) -> list[str]:
-        """By service and major version."""
-        rows = sorted(self._rows.items(), key=lambda each: each[1].topic[:2])
-        return [name for name, row in rows if name != row.topic.service]
+    def signals(self, service: str | None = None) -> list[Signal]:
+        """One signal for each major version of `service`, or of all services. Sorted by service and major version."""
+        rows = [row for name, row in self._rows.items() if name != row.topic.service]
+        rows.sort(key=lambda row: (row.topic.service, row.topic.major))
+        return [_signal(row, NO_WISHES) for row in rows if service in (None, row.topic.service)]
 
-    def of_service(self, service: str) -> list[str]:
-        return [name for name in self.names() if self._rows[name].topic.service == service]
+
+def _signal(row: _Row, wishes: Wishes) -> Signal:
+    of, policy, decision = row.topic, wishes.applied(row.policy), _asked(row, wishes).decision
+    return Signal(of.service, of.major, of.name, of.version, policy, row.samples[-1], decision, row.at_ms, row.past)
 
 
 def _numbers(decided: Decided) -> tuple[int | None, int | None]:
@@ -174,6 +155,12 @@ def _advance(row: _Row, sample: Sample) -> None:
         policy = wishes.applied(row.policy)
         followed.memory, followed.decision = decide.advance(followed.memory, sample, policy)
     row.leads.note(sample.at, row.followed[NO_WISHES].decision.desired, sample.ready)
+
+
+def _asked(row: _Row, wishes: Wishes) -> _Followed:
+    followed = row.followed.get(wishes) or _begun(row, wishes)
+    followed.asked_at = row.samples[-1].at
+    return followed
 
 
 def _begun(row: _Row, wishes: Wishes) -> _Followed:

@@ -14,7 +14,7 @@ from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
 
 import msgpack
 
-from meshq.sdk.problem import INVALID, Problem
+from meshq.sdk.problem import INVALID, UNPROCESSABLE, Problem
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"
@@ -24,9 +24,8 @@ _MSGPACK_TYPES = frozenset({MSGPACK, "application/x-msgpack", "application/vnd.m
 _PLAIN = (dict, list, str, int, float, bool, type(None))
 
 MAX_BODY = 16 * 2**20
-"""Bytes of a request's body that are read; a sidecar takes less (MESHQ_MAX_BODY)."""
+"""The largest body that the SDK reads or sends, in bytes. A sidecar accepts less (MESHQ_MAX_BODY)."""
 
-UNPROCESSABLE = 422
 UNSUPPORTED = 415
 
 
@@ -36,12 +35,16 @@ class Encoded(NamedTuple):
     """"" without a body."""
 
 
-class Invalid(ValueError):
-    """A body or a parameter is not what is wanted; `problem` says which fields."""
+class Invalid(Problem):
+    """A body or a parameter failed validation."""
 
-    def __init__(self, problem: Problem) -> None:
-        super().__init__(problem.detail)
-        self.problem = problem
+
+def invalid_fields(faults: list[dict[str, Any]]) -> Invalid:
+    """Each fault has `loc`, `msg` and `type`, as in pydantic. The detail names the first."""
+    first = faults[0]
+    place = ".".join(map(str, first["loc"])) or "the body"
+    more = f", and {len(faults) - 1} more" if len(faults) > 1 else ""
+    return Invalid(INVALID, f"{place}: {first['msg']}{more}", status=UNPROCESSABLE, fields={"errors": faults})
 
 
 def is_msgpack(content_type: str) -> bool:
@@ -49,7 +52,7 @@ def is_msgpack(content_type: str) -> bool:
 
 
 def encode(value: Any, content_type: str | None = None) -> Encoded:
-    """`content_type` None: by the value. Raises TypeError for what has no form in it.
+    """Without `content_type`, the value's type decides. Raises TypeError if the value cannot be encoded.
 
     >>> encode({"a": 1})
     Encoded(body=b'{"a":1}', content_type='application/json')
@@ -74,8 +77,8 @@ def encode(value: Any, content_type: str | None = None) -> Encoded:
 
 
 def encode_answer(value: Any, content_type: str | None, declared: Any) -> Encoded:
-    """What a handler returned, as the type that it declares has it: what a subclass or a dict has besides stays here.
-    Raises TypeError where it is not of that type.
+    """Encode a handler's result as its declared return type; extra fields of a subclass or a dict are dropped. Raises
+    TypeError if the result is not of that type.
 
     >>> encode_answer({"a": "1"}, None, dict[str, int])
     Encoded(body=b'{"a":1}', content_type='application/json')
@@ -100,7 +103,7 @@ def encode_answer(value: Any, content_type: str | None, declared: Any) -> Encode
 
 @cache
 def says_nothing(declared: Any) -> bool:
-    """Any value is of this type, or any dict or list."""
+    """Whether the type admits any value, or any dict or list."""
     return declared in (Any, object) or (
         get_origin(declared) in (dict, list) and all(each is str or says_nothing(each) for each in get_args(declared))
     )
@@ -111,7 +114,7 @@ def to_json(value: Any) -> bytes:
         try:
             return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
         except TypeError:
-            pass  # something in it has a form in JSON only to pydantic: a date, a model
+            pass  # the value holds something that only pydantic can encode: a date, a model
         except (ValueError, RecursionError) as error:  # NaN, half of a surrogate pair, a list that contains itself
             raise TypeError(f"the value cannot be written as JSON: {error}") from error
     return _dumped(value, type(value) if is_dataclass(value) or hasattr(value, "model_dump_json") else Any)
@@ -123,7 +126,7 @@ def _dumped(value: Any, wanted: Any) -> bytes:
         written = bytes(adapter.dump_json(value, by_alias=True))
     except ValueError as error:
         raise TypeError(f"the value cannot be written as JSON: {error}") from error
-    # pydantic writes NaN and infinity as null, which its reader takes for "not there".
+    # pydantic writes NaN and infinity as null, which the receiver would take for a missing value.
     if b"null" in written and _has_floats(wanted) and _holds_nan(adapter.dump_python(value)):
         raise TypeError("the value cannot be written as JSON: it has a NaN or an infinity in it")
     return written
@@ -144,8 +147,9 @@ def _holds_nan(value: Any) -> bool:
 
 
 def decode(body: bytes | None, content_type: str, wanted: Any) -> Any:
-    """Of type `wanted`: Any for what its content type says, bytes as it came, str for text (of JSON, a string), None
-    for nothing; every other type is read as JSON, also where the sender does not say that it is. Raises Invalid.
+    """Decode the body as `wanted`. Any follows the content type, bytes gives the raw body, str gives text (or a JSON
+    string), and None ignores the body. Other types are read from msgpack if the content type says so, otherwise from
+    JSON. Raises Invalid.
 
     >>> decode(b'{"a":1}', "application/json", Any)
     {'a': 1}
@@ -174,11 +178,11 @@ def decode(body: bytes | None, content_type: str, wanted: Any) -> Any:
         if says_json or not _is_malformed(invalid):
             raise
     detail = f"a body of type {content_type or 'unknown'} is not accepted unless it is JSON: send {JSON} or {MSGPACK}"
-    raise Invalid(Problem(INVALID, detail, status=UNSUPPORTED))
+    raise Invalid(INVALID, detail, status=UNSUPPORTED)
 
 
 def convert(given: list[str], wanted: Any, name: str) -> Any:
-    """A parameter of a path or a query, which a query may name several times. Raises Invalid."""
+    """Convert a path or query parameter; a query may repeat a parameter. Raises Invalid."""
     if wanted is str or wanted is Any:
         return given[-1]
     item = item_of(wanted)
@@ -192,7 +196,7 @@ def convert(given: list[str], wanted: Any, name: str) -> Any:
 
 @cache
 def item_of(wanted: Any) -> Any:
-    """What a list, set or tuple is of; None of another type. `Annotated` and `| None` are looked through."""
+    """The item type of a list, set or tuple; None for other types. Looks through `Annotated` and `| None`."""
     origin, inner = get_origin(wanted), get_args(wanted)
     if origin is Annotated:
         return item_of(inner[0])
@@ -214,30 +218,28 @@ def _validated(wanted: Any, value: Any) -> Any:
 
 
 def _is_malformed(invalid: Invalid) -> bool:
-    errors = invalid.problem.fields.get("errors")
+    errors = invalid.fields.get("errors")
     return errors is None or errors[0]["type"] == "json_invalid"
 
 
 def _checked(validate: Callable[[], Any], *where: str) -> Any:
-    from pydantic import ValidationError
-
     try:
         return validate()
-    except ValidationError as error:
+    except ValueError as error:
+        from pydantic import ValidationError
+
+        if not isinstance(error, ValidationError):
+            raise
         faults = [
             {"loc": [*where, *fault["loc"]], "msg": fault["msg"], "type": fault["type"]}
             for fault in error.errors(include_url=False, include_context=False, include_input=False)
         ]
-        first = faults[0]
-        place = ".".join(map(str, first["loc"])) or "the body"
-        more = f", and {len(faults) - 1} more" if len(faults) > 1 else ""
-        detail = f"{place}: {first['msg']}{more}"
-        raise Invalid(Problem(INVALID, detail, status=UNPROCESSABLE, fields={"errors": faults})) from None
+        raise invalid_fields(faults) from None
 
 
-@cache  # of types there are as many as the app's own code has
+@cache  # bounded by the number of types in the app's code
 def adapter_of(wanted: Any) -> Any:
-    """pydantic's TypeAdapter. Raises TypeError for a type that has no form."""
+    """pydantic's TypeAdapter. Raises TypeError if the type has no schema."""
     from pydantic import TypeAdapter
     from pydantic.errors import PydanticUserError
 
@@ -255,8 +257,7 @@ def _packed(value: Any) -> bytes:
 
 
 def _plain(value: Any) -> Any:
-    """What msgpack does not know as what it does: models and dataclasses as maps, and of the rest what stands for it in
-    JSON."""
+    """Convert a value that msgpack does not know: models and dataclasses to maps, others to their JSON form."""
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         return dump(by_alias=True)
@@ -277,7 +278,7 @@ def _parsed(parse: Callable[[bytes], Any], body: bytes, form: str) -> Any:
     try:
         return parse(body)
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError, OverflowError) as error:
-        raise Invalid(Problem(INVALID, f"the body is not {form}: {error}", status=UNPROCESSABLE)) from None
+        raise Invalid(INVALID, f"the body is not {form}: {error}", status=UNPROCESSABLE) from None
 
 
 def _is_json(content_type: str) -> bool:

@@ -1,4 +1,4 @@
-"""What a handler knows of the message it handles, and how it can end."""
+"""A handler's view of its message, and the ways to retry or reject the message."""
 
 import time
 from collections.abc import Mapping
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 from urllib.parse import unquote
 
 from meshq.core.http import HttpRequest
-from meshq.sdk.nested import Nested
+from meshq.sdk.current import Nested
 from meshq.sdk.problem import REJECTED, UNPROCESSABLE, Problem
 from meshq.sdk.reply import by_name
 from meshq.sdk.times import Seconds
@@ -31,8 +31,8 @@ class Event(NamedTuple):
 
 
 class Context:
-    """One message, as its handler sees it. A parameter annotated `Context` gets it; in a handler that is not async, annotate
-    `SyncContext`.
+    """One message, as its handler sees it. A parameter annotated `Context` receives this object; a handler that is not
+    async uses the annotation `SyncContext`.
 
     Example:
         >>> from meshq.core.http import HttpRequest
@@ -46,9 +46,9 @@ class Context:
         self.over = False
         """The handler has ended."""
         self.instance = ""
-        """Of an event that every instance handles for itself: this one."""
+        """Names this instance if the message is a broadcast event; otherwise ""."""
         self.ended: Problem | None = None
-        """What `retry` or `reject` raised: the answer, even if the handler catches it with everything else."""
+        """The Problem that `retry` or `reject` raised. It is the answer even if the handler catches it."""
         self._mesh = mesh
         self._loop = running_loop()
 
@@ -57,8 +57,8 @@ class Context:
 
     @property
     def mesh(self) -> "Mesh":
-        """For calls and events from here: a `Mesh`, and a `SyncMesh` in a handler that is not async. Raises RuntimeError for a Context
-        that no Service made."""
+        """The `Mesh` for the handler's calls and events; a `SyncMesh` in a handler that is not async. Raises
+        RuntimeError if no Service made this Context."""
         if self._mesh is None:
             raise RuntimeError("this Context was made without a mesh")
         if running_loop() is not None:
@@ -74,33 +74,33 @@ class Context:
 
     @cached_property
     def headers(self) -> Mapping[str, str]:
-        """By name, in any case; of a repeated field the last."""
-        return by_name(self.request.headers)  # most handlers ask for none of it
+        """The header fields. Names are case-insensitive; the last value of a repeated field wins."""
+        return by_name(self.request.headers)  # lazy, because most handlers read no field
 
     @property
     def message_id(self) -> str:
-        """Hexadecimal digits, the same at every attempt; "" of a request that did not come through a mesh."""
+        """Hexadecimal, the same at every attempt; "" if the request did not come through a mesh."""
         return self.headers.get("meshq-message-id", "")
 
     @property
     def attempt(self) -> int:
-        """From 1."""
+        """The number of this attempt, from 1."""
         said = self.headers.get("meshq-attempt", "")
         return int(said) if said.isdigit() else 1
 
     @property
     def caller(self) -> str:
-        """The service that called, as the broker proved it; "" where nothing is proved."""
+        """The calling service, as proved by the broker; "" without proof."""
         return self.headers.get("meshq-caller", "")
 
     @property
     def caller_claimed(self) -> str:
-        """The service that called: proved, or only as it says."""
+        """The calling service, whether proved or only claimed."""
         return self.caller or self.headers.get("meshq-caller-claimed", "")
 
     @property
     def topic(self) -> str:
-        """`orders.v2`; of an event `payments.settled.v1`."""
+        """`orders.v2` for a call, `payments.settled.v1` for an event."""
         return self.headers.get("meshq-topic", "")
 
     @property
@@ -110,18 +110,18 @@ class Context:
 
     @property
     def idempotency_key(self) -> str:
-        """The caller's, or the message's id where it gave none."""
+        """The caller's idempotency key, or the message's id if the caller gave none."""
         return self.headers.get("idempotency-key", self.message_id)
 
     @property
     def deadline(self) -> float | None:
-        """Unix seconds after which nobody waits for the answer; None: there is no such time."""
+        """Unix seconds after which nobody waits for the answer; None without a deadline."""
         said = self.headers.get("meshq-deadline", "")
         return int(said) / 1000 if said.isdigit() else None
 
     @property
     def time_left(self) -> float | None:
-        """Seconds until the deadline, not below 0; None: there is none."""
+        """Seconds until the deadline, at least 0; None without a deadline."""
         deadline = self.deadline
         return None if deadline is None else max(0.0, deadline - time.time())  # noqa: TID251 - an app's own clock
 
@@ -133,9 +133,9 @@ class Context:
         return Event(*(unquote(self.headers.get(f"ce-{name}", "")) for name in Event._fields))
 
     def retry(self, after: Seconds | None = None, reason: str = "") -> NoReturn:
-        """Not now: a durable message comes again after this time (None: the usual delay), as long as its attempts last. The call that
-        was answered last is then asked anew; the others keep their answers. The caller of a waited message is told to try again. Raises
-        Problem, always."""
+        """Ask for another attempt. A durable message comes again after `after` (None: the usual delay), while it has
+        attempts left. In that attempt the handler's last answered call is made again; its other calls keep their
+        answers. The caller of a waited call is told to try again. Raises Problem, always."""
         detail = reason or "the handler asked for another attempt"
         problem = Problem("retry", detail, status=AGAIN, retryable=True, retry_after=after)
         problem.left = self.nested.anew()
@@ -143,14 +143,14 @@ class Context:
         raise problem
 
     def reject(self, reason: str) -> NoReturn:
-        """The message is wrong: a durable one is dead at once, with this reason; the caller of a waited one gets it. Raises
-        Problem, always."""
+        """Reject the message. A durable message becomes a dead letter with this reason; the caller of a waited call
+        gets the reason. Raises Problem, always."""
         self.ended = Problem(REJECTED, reason, status=UNPROCESSABLE, retryable=False)
         raise self.ended
 
     @cached_property
     def nested(self) -> Nested:
-        """What calls from here inherit. For Mesh."""
+        """The state that the handler's calls inherit. Used by Mesh."""
         return Nested(self.request, self.headers, self.instance)
 
 

@@ -6,29 +6,28 @@ from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
 from typing import Any, NamedTuple
 
 from meshq.core.http import HttpResponse, header
-from meshq.sdk.bodies import encode
+from meshq.sdk.bodies import JSON, encode
 from meshq.sdk.problem import MeshError
 
 BATCH = 500
-"""Events of one request."""
+"""The most events in one request."""
 MOST_BYTES = 2**20
-"""Bytes of one request: well below what a sidecar takes (MESHQ_MAX_BODY, 4 MiB unless it is set)."""
-_JSON = "application/json"
+"""The most bytes in one request: well below a sidecar's limit (MESHQ_MAX_BODY, 4 MiB by default)."""
 
 
 class Published(NamedTuple):
-    """What became of one event."""
+    """The outcome of publishing one event."""
 
     id: str
-    """Of its message."""
+    """The id of the event's message."""
     subscribers: bool | None
-    """False: nobody subscribes to it; None: somebody does, or it is not known yet."""
+    """False if the event has no subscribers; None if it has some, or if that is not known yet."""
     problem: MeshError | None = None
-    """Why it was refused; None: it is durable."""
+    """Why the event was refused; None if it is stored durably."""
 
     @classmethod
     def of(cls, response: HttpResponse) -> "Published":
-        """What the sidecar answered to one event that it took."""
+        """Reads the sidecar's answer to one accepted event."""
         ident = header(response.headers, b"meshq-message-id") or b""
         return cls(ident.decode(), False if header(response.headers, b"meshq-subscribers") == b"0" else None)
 
@@ -36,7 +35,7 @@ class Published(NamedTuple):
 class Batch(NamedTuple):
     size: int
     body: bytes
-    """`application/cloudevents-batch+json`; attributes that are not given the sidecar fills in."""
+    """`application/cloudevents-batch+json`; the sidecar fills in missing attributes."""
 
 
 async def batches(
@@ -45,8 +44,8 @@ async def batches(
     id: Callable[[Any], str] | None,
     most: int = MOST_BYTES,
 ) -> AsyncGenerator[Batch, None]:
-    """In their order, each of at most BATCH events and, unless one alone is more, of `most` bytes; no more is read of
-    `items` than the next one needs. Raises TypeError, as bodies.encode."""
+    """The items as batches, in order. A batch has at most BATCH events, and at most `most` bytes unless one event is
+    larger. Items are read only when the next batch needs them. Raises TypeError, as bodies.encode."""
     members: list[bytes] = []
     size = 0
     async for item in _each(items):
@@ -76,18 +75,18 @@ def _member(item: Any, key: Callable[[Any], str] | None, id: Callable[[Any], str
         given["id"] = id(item)
     if key is not None:
         given["partitionkey"] = key(item)
-    if content_type and content_type != _JSON:
+    if content_type and content_type != JSON:
         given["datacontenttype"] = content_type
     head = json.dumps(given, ensure_ascii=False).encode()
     if body is None:
         return head
-    if content_type == _JSON:
+    if content_type == JSON:
         return b'%b,"data":%b}' % (head[:-1], body)
     return b'%b,"data_base64":"%b"}' % (head[:-1], base64.b64encode(body))
 
 
 def fates(response: HttpResponse) -> list[Published] | None:
-    """Of each event of a batch; None where the answer does not tell of each."""
+    """The outcome of each event of a batch; None if the answer does not list them."""
     try:
         return [_fate(each) for each in json.loads(response.body)["events"]]
     except (ValueError, KeyError, TypeError):

@@ -1,14 +1,14 @@
-"""What a function takes and gives, read off its signature once: which parameter is the body, which stand in the path or
-the query, which is the context, and which others make.
+"""Reads a function's signature once: which parameter is the body, which come from the path or the query, which is the
+context, and which come from dependencies.
 
     async def create(order: Order, ctx: Context) -> Receipt                    the body is an Order
     def find(id: int, limit: Annotated[int, Field(le=100)] = 10) -> Order      `/orders/{id}?limit=5`
     async def buy(wish: Wish, shop: Annotated[Shop, Depends(shop_of)])         what shop_of(...) returns
 
-A parameter named in the path is a place of it; one annotated `Context` is the context; of the others one with a plain
-type (str, int, float, bool, an Enum or a date, `| None`) is a query parameter, in a request without a body a list of
-these too; and one, at most, with any other type is the body. Defaults and `Annotated` may have the `Field` of pydantic,
-and the `Query`, `Path` and `Depends` of FastAPI.
+A parameter that the path names comes from the path. One annotated `Context` is the context. One with a plain type (str,
+int, float, bool, an Enum or a date, `| None`) comes from the query; in a request without a body, so does a list of
+these. At most one parameter has another type, and is the body. Defaults and `Annotated` may hold pydantic's `Field`,
+and FastAPI's `Query`, `Path` and `Depends`.
 """
 
 import inspect
@@ -23,18 +23,20 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, NoReturn, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from meshq.core.http import HttpRequest, header
-from meshq.sdk.bodies import UNPROCESSABLE, Invalid, adapter_of, convert, decode, item_of, says_nothing
+from meshq.core.http import header
+from meshq.sdk.bodies import adapter_of, convert, decode, invalid_fields, item_of, says_nothing
 from meshq.sdk.context import Context
 from meshq.sdk.operation import Template
-from meshq.sdk.problem import INVALID, Problem
 from meshq.sdk.reply import Reply, body_type
 
 Function = Callable[..., Any]
+Places = dict[str, str]
+"""The values of a path's parameters."""
+Query = dict[str, list[str]]
 
 _PLAIN = (str, int, float, bool, Enum, date, datetime, timedelta, Decimal, UUID)
 _KNOWN = (Any, None, object, str, int, float, bool, bytes, dict, list)
-"""Types of bodies and answers for which pydantic is not asked, and so not loaded."""
+"""Bodies and answers of these types need no pydantic, so it is not loaded for them."""
 _MISSING = inspect.Parameter.empty
 _WITHOUT_BODY = frozenset({"GET", "HEAD", "DELETE", "OPTIONS"})
 
@@ -46,25 +48,25 @@ class _Depends:
 
 
 def Depends(dependency: Function | None = None, *, use_cache: bool = True) -> Any:
-    """As a default, or in `Annotated`: the handler gets what this function returns, or yields; what follows the `yield`
-    runs when the handler has ended, before its answer leaves.
+    """Use as a parameter's default or in `Annotated`: the parameter gets the value that `dependency` returns or yields.
+    Code after the `yield` runs when the handler has ended, before the answer is sent.
 
     Args:
-        dependency: takes what a handler can take but a body, and may depend on others; default: the class that the parameter is of.
-        use_cache: once for each message, however many ask for it.
+        dependency: takes a handler's parameters, dependencies too, but no body; default: the parameter's class.
+        use_cache: call the function once for each message, however many parameters depend on it.
     """
     return _Depends(dependency, use_cache)
 
 
 class Parameter(NamedTuple):
-    """One in the path or the query."""
+    """A parameter that comes from the path, the query or the body."""
 
     name: str
     type: Any
     default: Any
-    """inspect.Parameter.empty: it is required."""
+    """`inspect.Parameter.empty` if the parameter is required."""
     argument: str
-    """Of the function."""
+    """The parameter's name in the function."""
 
     @property
     def required(self) -> bool:
@@ -72,45 +74,38 @@ class Parameter(NamedTuple):
 
     @property
     def usual(self) -> Any:
-        """The value of one that is not given."""
-        return _made(self.default)
+        """The value if the request does not give the parameter."""
+        return self.default.make() if isinstance(self.default, _Factory) else self.default
 
 
 class Dependency(NamedTuple):
-    """What another function makes for a handler."""
+    """A function whose result is an argument of a handler."""
 
     argument: str
-    """"" : it is only to be called."""
+    """The handler's parameter; "" if the result is not used."""
     handler: "Handler"
     use_cache: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """A function, and what it is given and gives."""
+    """A function with its parameters and its return type."""
 
     function: Function
     is_async: bool
-    body: Any
-    """The type of the body; None: it takes none."""
-    body_name: str
-    body_default: Any
-    """As of a Parameter."""
+    body: Parameter | None
+    """None if the function takes no body."""
     context_name: str
-    """"" : it takes none."""
+    """The parameter for the context; "" if there is none."""
     path: tuple[Parameter, ...]
     query: tuple[Parameter, ...]
     dependencies: tuple[Dependency, ...]
     returns: Any
-    """Any where it says nothing; None for nothing."""
+    """The return type. Any: the function declares none. None: it returns nothing."""
     declared: Any
-    """The same as far as an answer can be held to it: only `dict` or `list` where every one is of that type."""
+    """The type that answers are checked against: plain `dict` or `list` if every dict or list fits the return type."""
     status: int = 200
-    """Of an answer that names none."""
-
-    @property
-    def body_required(self) -> bool:
-        return self.body_default is _MISSING
+    """The status of an answer that is not a `Reply`."""
 
     @property
     def name(self) -> str:
@@ -120,39 +115,30 @@ class Handler:
     def doc(self) -> str:
         return inspect.getdoc(_inner(self.function)) or ""
 
-    def arguments(
-        self, request: HttpRequest, context: Context, places: dict[str, str], query: dict[str, list[str]]
-    ) -> dict[str, Any]:
-        """All but the dependencies. Raises Invalid."""
-        found: dict[str, Any] = {
-            each.argument: convert([places[each.name]], each.type, each.name) for each in self.path
-        }
+    def arguments(self, context: Context, places: Places, query: Query) -> dict[str, Any]:
+        """The function's arguments, without those from dependencies. Raises Invalid."""
+        found = {each.argument: convert([places[each.name]], each.type, each.name) for each in self.path}
         for each in self.query:
             if each.name in query:
                 found[each.argument] = convert(query[each.name], each.type, each.name)
             elif each.required:
-                raise Invalid(_missing(each.name))
+                raise invalid_fields([{"loc": [each.name], "msg": "Field required", "type": "missing"}])
             else:
                 found[each.argument] = each.usual
         if self.context_name:
             found[self.context_name] = context
-        if self.body_name:
+        if (body := self.body) is not None:
+            request = context.request
             content_type = (header(request.headers, b"content-type") or b"").decode("latin-1")
-            if request.body or self.body_required:
-                found[self.body_name] = decode(request.body, content_type, self.body)
-            else:
-                found[self.body_name] = _made(self.body_default)
+            is_read = request.body or body.required
+            found[body.argument] = decode(request.body, content_type, body.type) if is_read else body.usual
         return found
 
 
 class _Factory(NamedTuple):
-    """Of a default that is made anew each time."""
+    """A default that is made anew for each request."""
 
     make: Callable[[], Any]
-
-
-def _made(default: Any) -> Any:
-    return default.make() if isinstance(default, _Factory) else default
 
 
 def read(
@@ -162,8 +148,8 @@ def read(
     dependencies: tuple[Dependency, ...] = (),
     status: int = 200,
 ) -> Handler:
-    """Of an event's handler `path` is None; `dependencies` are others' that come before its own. Raises TypeError,
-    which says what is wrong with which parameter."""
+    """`path` is None for the handler of an event. `dependencies` run before the function's own. Raises TypeError for a
+    signature that cannot be served."""
     found = replace(_read(function, path, method, dependencies), status=status)
     _check(found.returns, f"{_named(function)}: what it returns")
     if inspect.isgeneratorfunction(called(function)) or inspect.isasyncgenfunction(called(function)):
@@ -177,7 +163,7 @@ def read(
 
 
 def depend(mark: Any, path: Template | None, method: str) -> Dependency:
-    """Of a `Depends` that no parameter has. Raises TypeError."""
+    """Reads a `Depends` of a router, which belongs to no parameter. Raises TypeError."""
     if not _is_depends(mark):
         raise TypeError(f"{mark!r} is no dependency: write Depends(function)")
     return _dependency("", mark, Any, path, method)
@@ -187,16 +173,16 @@ def _dependency(argument: str, mark: Any, wanted: Any, path: Template | None, me
     function = mark.dependency or (get_args(wanted)[0] if get_origin(wanted) is Annotated else wanted)
     if function is Any or not callable(function):
         raise TypeError("Depends() names no function, and the parameter no class")
-    if type(function).__hash__ is None:  # an object of a dataclass
+    if type(function).__hash__ is None:  # an unhashable dataclass instance cannot be a cache key
         function = partial(function)
     return Dependency(argument, _read_dependency(function, path, method), mark.use_cache)
 
 
 def _read_dependency(function: Function, path: Template | None, method: str) -> Handler:
     handler = _read(function, path, method, ())
-    if handler.body_name:
+    if handler.body is not None:
         raise TypeError(
-            f"{_named(function)}: {handler.body_name} would be the body, which only the handler itself takes"
+            f"{_named(function)}: {handler.body.argument} would be the body, which only the handler itself takes"
         )
     return handler
 
@@ -204,7 +190,7 @@ def _read_dependency(function: Function, path: Template | None, method: str) -> 
 def overridden(
     handler: Handler, others: Mapping[Function, Function], path: Template | None = None, method: str = "POST"
 ) -> Handler:
-    """With other functions in place of dependencies. Raises TypeError."""
+    """The handler with `others` in place of its dependencies. Raises TypeError."""
     return replace(
         handler,
         dependencies=tuple(
@@ -259,13 +245,10 @@ def _read(function: Function, path: Template | None, method: str, dependencies: 
             f"{name}: {', '.join(each.name for each in bodies)} cannot all be the body; put them into one model"
         )
     returns = _returned(types.get("return", Any))
-    body = bodies[0] if bodies else None
     return Handler(
         function,
         inspect.iscoroutinefunction(called(function)),
-        None if body is None else body.type,
-        "" if body is None else body.argument,
-        None if body is None else body.default,
+        bodies[0] if bodies else None,
         context_name,
         tuple(in_path),
         tuple(query),
@@ -276,13 +259,13 @@ def _read(function: Function, path: Template | None, method: str, dependencies: 
 
 
 def _parameters(function: Function) -> list[inspect.Parameter]:
-    """But those that functools.partial has given already."""
+    """The function's parameters, without those that functools.partial has filled."""
     given = function.keywords if isinstance(function, partial) else {}
     return [each for each in inspect.signature(function).parameters.values() if each.name not in given]
 
 
 def _parameter(parameter: inspect.Parameter, wanted: Any, marks: list[Any], whose: str) -> tuple[Parameter, str]:
-    """With what a `Field` says of it, and where FastAPI's say that it stands ("": they do not)."""
+    """The parameter with its `Field`'s name and default, and its place: "query" or "path" (FastAPI), else ""."""
     name, default, place = parameter.name, parameter.default, ""
     for mark in marks:
         if not _is_field(mark):
@@ -291,7 +274,7 @@ def _parameter(parameter: inspect.Parameter, wanted: Any, marks: list[Any], whos
         media_type = getattr(mark, "media_type", "application/json")
         if place not in ("", "query", "path") or media_type != "application/json" or getattr(mark, "embed", None):
             raise TypeError(
-                f"{whose}: {parameter.name} is a {type(mark).__name__}, which there is none of here: see Context.headers"
+                f"{whose}: {parameter.name} is a {type(mark).__name__}, which meshq does not support: see Context.headers"
             )
         name = mark.alias or name
         if mark is default:
@@ -304,17 +287,17 @@ def _parameter(parameter: inspect.Parameter, wanted: Any, marks: list[Any], whos
 
 
 def _is_field(mark: Any) -> bool:
-    """pydantic's Field, and FastAPI's parameters, which are such."""
+    """Whether this is a Field of pydantic. FastAPI's `Query` and `Path` are Fields too."""
     return any(each.__name__ == "FieldInfo" and each.__module__ == "pydantic.fields" for each in type(mark).__mro__)
 
 
 def _is_depends(mark: Any) -> bool:
-    """Ours or FastAPI's."""
+    """Whether this is a `Depends` of meshq or of FastAPI."""
     return type(mark).__name__ in ("_Depends", "Depends", "Security")
 
 
 def _returned(wanted: Any) -> Any:
-    """What an answer that is no `Reply` is of."""
+    """The type of the answers that are not a `Reply`."""
     if wanted is NoReturn:
         return Any
     if get_origin(wanted) not in (Union, UnionType):
@@ -324,7 +307,7 @@ def _returned(wanted: Any) -> Any:
 
 
 def _check(wanted: Any, whose: str) -> None:
-    """Raises TypeError for a type that has no form on the wire."""
+    """Raises TypeError if the type has no schema."""
     if wanted is Reply or get_origin(wanted) is Reply:
         wanted = body_type(wanted)
     if wanted in _KNOWN:
@@ -354,7 +337,8 @@ def _named(function: Function) -> str:
 
 
 def called(function: Function) -> Any:
-    """What runs when it is called, with annotations: of an object the method of its class, of a class what makes one of it."""
+    """The function that has the annotations: `__call__` of an object, `__init__` of a class, a pydantic model
+    itself."""
     function = _inner(function)
     if isinstance(function, type):
         return function if hasattr(function, "model_fields") else inspect.getattr_static(function, "__init__")
@@ -373,10 +357,5 @@ def _is_plain(wanted: Any) -> bool:
 
 
 def _is_in_query(wanted: Any, method: str) -> bool:
-    """Of a request without a body also what says no type, and a list: `?tag=a&tag=b`."""
+    """In a request without a body, untyped parameters and lists (`?tag=a&tag=b`) come from the query too."""
     return _is_plain(wanted) or (method in _WITHOUT_BODY and (wanted is Any or _is_plain(item_of(wanted))))
-
-
-def _missing(name: str) -> Problem:
-    errors = [{"loc": [name], "msg": "Field required", "type": "missing"}]
-    return Problem(INVALID, f"{name}: Field required", status=UNPROCESSABLE, fields={"errors": errors})

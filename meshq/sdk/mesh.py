@@ -29,28 +29,27 @@ from meshq.sdk.views import ServiceView, view_of
 T = TypeVar("T")
 
 GRACE = 5.0
-"""Seconds that the sidecar has, beyond a call's own timeout, to say that it ran out."""
+"""Seconds that the sidecar has to report a call's timeout."""
 LONGEST = 900.0
 """Seconds after which even a call without a timeout of its own is given up: a route policy's timeout may be long."""
 OWN = 15.0
-"""Seconds for what the sidecar answers by itself."""
+"""Seconds for a request to the sidecar's own API."""
 WATCH = 30.0
-"""Seconds that one look of `watch` waits for a change."""
+"""Seconds that one long poll of `watch` waits for a change."""
 AGAIN = 0.5
-"""Seconds until a look of `watch` that failed is taken again."""
+"""Seconds before `watch` repeats a failed poll."""
 
 
 class Mesh:
     """The mesh, through the sidecar beside this app.
 
-    It connects when it is first used, over the sidecar's link if it offers one and over HTTP otherwise, and waits for a
-    sidecar that is not there yet. Safe to share between tasks; used from several event loops, or after a fork, each
-    gets connections of its own. They are closed by `close`, at the end of the last `async with`, or with the event
-    loop.
+    A Mesh connects on first use, over the sidecar's link if offered and otherwise over HTTP, and waits for a sidecar
+    that has not started yet. Safe to share between tasks; each event loop and each forked process gets its own
+    connections. They are closed by `close`, at the end of the last `async with`, or with the event loop.
 
     Args:
         url: where the sidecar is; default: MESHQ_URL, else http://127.0.0.1:3600.
-        token: what MESHQ_API_TOKEN is there; default: MESHQ_TOKEN.
+        token: the sidecar's MESHQ_API_TOKEN; default: MESHQ_TOKEN.
         link: True: only over the link; False: only over HTTP; None: the link if it is offered.
         health_timeout: how long to wait for a sidecar; default: MESHQ_HEALTH_TIMEOUT, else 60 s.
 
@@ -79,7 +78,7 @@ class Mesh:
 
     @property
     def url(self) -> str:
-        """Of the sidecar."""
+        """The sidecar's URL."""
         return self.reach.url
 
     # --- life -----------------------------------------------------------------------------------------------------------------
@@ -94,7 +93,7 @@ class Mesh:
             await self.close()
 
     async def ready(self) -> None:
-        """Wait until the sidecar answers, at most MESHQ_HEALTH_TIMEOUT. Nothing needs this; it finds a wrong URL early.
+        """Wait until the sidecar answers, at most MESHQ_HEALTH_TIMEOUT. Optional; it finds a wrong URL early.
 
         Raises:
             MeshError: `unavailable`.
@@ -102,35 +101,34 @@ class Mesh:
         await self.transport.open()
 
     async def close(self) -> None:
-        """Close the connections of this event loop; answers that are due come still, for a second. A later call opens
-        others."""
+        """Close the connections of this event loop; open calls get one more second for their answers. A later call
+        opens new connections."""
         transport = self._transports.pop(asyncio.get_running_loop(), None)
         if transport is not None:
             await transport.close()
 
     @property
     def transport(self) -> Transport:
-        """Of the running event loop."""
+        """The transport of the running event loop."""
         loop = asyncio.get_running_loop()
         found = self._transports.get(loop)
         if found is None:
             for ended in [each for each in self._transports if each.is_closed()]:
                 del self._transports[ended]
-            found = self._transports[loop] = Transport(self.reach, self._new_link, self._new_http, self.wants_link)
+            found = self._transports[loop] = Transport(self.reach, self._new_way, self.wants_link)
         return found
 
-    def _new_link(self) -> SidecarConnection:
-        from meshq.sdk.transport.link import LinkWay
+    def _new_way(self, link: bool) -> SidecarConnection:
+        if link:
+            from meshq.sdk.transport.link import LinkWay
 
-        return LinkWay(self.reach)
-
-    def _new_http(self) -> SidecarConnection:
+            return LinkWay(self.reach)
         from meshq.sdk.transport.http import HttpWay
 
         return HttpWay(self.reach)
 
     def let_go(self) -> None:
-        """In a forked process: the connections are the parent's, and not a byte of ours may go there."""
+        """In a forked process: abandon the parent's connections without writing to them."""
         for loop, transport in self._transports.items():
             keep_inherited(loop, transport)
             transport.let_go()
@@ -161,29 +159,29 @@ class Mesh:
         retry: Retry | None = None,
         **options: Unpack[Options],
     ) -> Any:
-        """Call a service and wait for its answer.
+        """Call a service, wait for its answer, and return the answer's body as `returns`.
 
         Args:
             address: `orders`, `orders@2`, `orders@^2.1`.
             operation: `POST /create`, `GET /orders/{id}`; without a method GET.
-            body: a pydantic model, a dataclass, whatever JSON has, bytes or str.
-            returns: what the answer is to be: a model, a dataclass, `list[Order]`, bytes, str, None, `Reply` for its status and fields as
-                well; default: what its content type says (JSON and msgpack as values, text as str, else bytes).
-            params: values for the places of the path, by their names; the others go into the query.
-            timeout: how long to wait, also for the sidecar's start; default: the route policy's, else 30 s. A handler's deadline bounds it.
-            idempotency_key: the same key to the same operation is handled once, and answered with the first answer. In a handler of a
-                message that may be repeated, calls that change something get one by themselves; "" asks without a key.
-            retry: try again, as `retryable` and `Retry-After` say, inside `timeout`. What changes something then has a key.
+            body: a pydantic model, a dataclass, a JSON value, bytes or str.
+            returns: the type of the answer: a model, a dataclass, `list[Order]`, bytes, str, None, or `Reply` for its
+                status and fields as well; default: by content type (JSON and msgpack as values, text as str, else bytes).
+            params: values for the path's parameters, by name; the others go into the query.
+            timeout: how long to wait, including for the sidecar to start; default: the route policy's, else 30 s. The
+                running handler's deadline bounds it.
+            idempotency_key: calls with the same key and operation are handled once, and all get the first answer. In
+                the handler of a repeatable message, calls that change something get a key automatically; "" sends no
+                key.
+            retry: try again, as `retryable` and `Retry-After` allow, within `timeout`. A call that changes something
+                then gets an idempotency key.
             key, deadline, priority, headers, content_type: see `Options`.
 
-        Returns:
-            The answer's body, as `returns`.
-
         Raises:
-            AppError: the app answered 400 or more; its answer is not `returns` (`invalid`).
-            MeshError: the mesh could not do it; `bad-gateway` where nobody knows what became of it.
+            AppError: the app answered 400 or more, or its answer does not match `returns` (`invalid`).
+            MeshError: the mesh refused or could not deliver the call; with `bad-gateway` the outcome is unknown.
             TimeoutError: there is no answer in time.
-            TypeError, ValueError: an argument is malformed, or the body has no form in its content type.
+            TypeError, ValueError: an argument is malformed, or the body cannot be encoded in its content type.
 
         Example::
 
@@ -210,7 +208,7 @@ class Mesh:
         return as_answer(response, returns, is_head=request.method == b"HEAD")
 
     async def _ask(self, request: HttpRequest, until: float | None) -> HttpResponse:
-        """A waited call, once; `until` is of the event loop's clock."""
+        """One attempt at a waited call; `until` is in the event loop's time."""
         if until is None:
             return await self._good_answer(request, LONGEST)
         now = asyncio.get_running_loop().time
@@ -246,17 +244,17 @@ class Mesh:
         retry: Retry | None = None,
         **options: Unpack[Options],
     ) -> Ticket[Any]:
-        """Call a service durably and go on: once this returns, the broker (or the sidecar's disk) has it, and it is
-        retried until it succeeds or is a dead letter. A plain AMQP worker (MESHQ_CALL of the sidecar) only gets the message:
-        the mesh keeps no result for its ticket.
+        """Call a service durably, without waiting for the answer. Once this returns, the call is at the broker (or on
+        the sidecar's disk), and is retried until it succeeds or becomes a dead letter. For a plain AMQP worker (the
+        sidecar's MESHQ_CALL) the mesh only delivers the message, and keeps no result for the ticket.
 
-        Args: as of `call`, and
-            returns: what `Ticket.result` gives.
-            delay: a time before which it is not delivered, up to 12 days.
+        Args: as for `call`, and
+            returns: the type of `Ticket.result`.
+            delay: how long to hold the call back, up to 12 days.
             callback: a path of this app, to which the result is posted, durably.
 
         Raises:
-            MeshError: it was not accepted; `bad-gateway`: nobody knows whether it was.
+            MeshError: the call was not accepted; with `bad-gateway` it may have been.
             TypeError, ValueError: as `call`.
 
         Example::
@@ -281,7 +279,7 @@ class Mesh:
     @overload
     def ticket(self, ident: str, returns: Any = Any) -> Ticket[Any]: ...
     def ticket(self, ident: str, returns: Any = Any) -> Ticket[Any]:
-        """Of an earlier `send`, by its id: from anywhere in this service."""
+        """The ticket of an earlier `send`, by its id. Every instance of this service may ask for it."""
         return Ticket(ident, self, returns)
 
     # --- events ---------------------------------------------------------------------------------------------------------------
@@ -306,13 +304,13 @@ class Mesh:
         Args:
             event: `payments.settled`, `payments.settled@2`.
             data: as the body of `call`.
-            id, type, source, subject: CloudEvents attributes; what is not given the sidecar fills in.
-            idempotency_key: each subscriber handles events with the same key once. In a handler of a message that may be repeated it has
-                one by itself; "" publishes without a key.
-            delay, retry, key, deadline, priority, headers, content_type: as of `send`.
+            id, type, source, subject: CloudEvents attributes; the sidecar fills in missing ones.
+            idempotency_key: each subscriber handles events with the same key once. In the handler of a repeatable
+                message, the event gets a key automatically; "" sends no key.
+            delay, retry, key, deadline, priority, headers, content_type: as for `send`.
 
         Raises:
-            MeshError: it was not accepted; `bad-gateway`: nobody knows whether it was.
+            MeshError: the event was not accepted; with `bad-gateway` it may have been.
             TypeError, ValueError: as `call`.
 
         Example::
@@ -337,21 +335,21 @@ class Mesh:
         id: Callable[[Any], str] | None = None,
         partial: bool = False,
     ) -> list[Published]:
-        """Publish many events of one name, in their order, many at a time; a generator is read as they are sent. In a
-        handler of a message that may be repeated, each subscriber handles each of them once.
+        """Publish many events of one name, in order and in batches; a generator is read as the batches are sent. If the
+        running handler's message is repeated, each subscriber still handles each event once.
 
         Args:
-            event: as of `publish`.
-            events: the data of each.
-            key, id: from an event to its ordering key, and its CloudEvents id.
-            partial: return also when some were refused; the fate of each says which.
+            event: as for `publish`.
+            events: the data of each event.
+            key, id: functions that return an event's ordering key, and its CloudEvents id.
+            partial: return instead of raising if some events were refused; see `Published.problem`.
 
         Returns:
-            The fate of each, in their order.
+            The outcome of each event, in order.
 
         Raises:
-            MeshError: of the first that was refused, unless `partial`; its `fields["published"]` has how many were accepted.
-            TypeError: the data of one has no form in JSON; those before it may be published.
+            MeshError: the first refusal, unless `partial`; its `fields["published"]` counts the accepted events.
+            TypeError: an event's data cannot be encoded as JSON; earlier events may have been published.
 
         Example::
 
@@ -365,7 +363,7 @@ class Mesh:
                     found += await self._publish_batch(event, batch.body)
                     continue
                 except MeshError as error:
-                    away = error  # what follows is not sent: it would overtake
+                    away = error  # later batches are not sent: they would overtake this one
             found += [Published("", None, away)] * batch.size
         refused = next((each.problem for each in found if each.problem is not None), None)
         if refused is not None and not partial:
@@ -374,7 +372,7 @@ class Mesh:
         return found
 
     async def _publish_batch(self, event: str, body: bytes) -> list[Published]:
-        """Raises MeshError where none has a fate of its own."""
+        """Raises MeshError if the whole batch failed."""
         given: Headers = [(b"Content-Type", b"application/cloudevents-batch+json")]
         response = await self.transport.ask(self._requests.event(event, given, body, None, None), LONGEST)
         told = fates(response)
@@ -395,17 +393,17 @@ class Mesh:
 
         Raises:
             Problem: `unknown-service`.
-            ValueError: the name can be no service's.
+            ValueError: the name is malformed.
         """
         return await self._look(check_service(name), b"")
 
     async def watch(self, service: str) -> AsyncGenerator[ServiceView, None]:
-        """The service as it is now, and again whenever it is another; a service that is not known yet is waited for,
-        and while the sidecar or the registry is away nothing comes. Ends with the loop over it.
+        """Yields the service now, and again after every change. Waits for a service that is not known yet, and while
+        the sidecar or the registry is away. Ends when the caller leaves the loop.
 
         Raises:
-            Problem: the sidecar answers what will not be otherwise.
-            ValueError: the name can be no service's.
+            Problem: the sidecar answers with a permanent error.
+            ValueError: the name is malformed.
 
         Example::
 
@@ -435,46 +433,45 @@ class Mesh:
     # --- this instance --------------------------------------------------------------------------------------------------------
 
     async def self(self) -> dict[str, Any]:
-        """What `GET /v1/self` says of this instance: its state, capacity, checks. Raises MeshError."""
-        return await self._api("GET", "")
+        """This instance's state, capacity and checks, from `GET /v1/self`. Raises MeshError."""
+        found = await self.ask("GET", "/v1/self")
+        return found if isinstance(found, dict) else {}
 
     async def describe(self, *, metadata: Mapping[str, str] | None = None, capacity: int | None = None) -> None:
-        """Say more of this instance, or how much it is to be given at once (at most MESHQ_APP_CONCURRENCY; 0: nothing).
-        Raises MeshError."""
+        """Set this instance's metadata, or how many messages it gets at once (at most MESHQ_APP_CONCURRENCY; 0:
+        nothing). Raises MeshError."""
         said: dict[str, Any] = {} if metadata is None else {"metadata": dict(metadata)}
-        await self._api("PATCH", "", said if capacity is None else {**said, "capacity": capacity})
+        await self.ask("PATCH", "/v1/self", said if capacity is None else {**said, "capacity": capacity})
 
     async def pause(self, reason: str = "", *, duration: Seconds | None = None) -> None:
-        """Be given nothing, for so long or until `resume`; what is at the app goes on. Raises MeshError."""
+        """Take no messages, for `duration` or until `resume`. Running handlers go on. Raises MeshError."""
         said = (
             {"reason": reason} if duration is None else {"reason": reason, "for": f"{seconds(duration) * 1000:.0f}ms"}
         )
-        await self._api("POST", "/pause", said)
+        await self.ask("POST", "/v1/self/pause", said)
 
     async def resume(self) -> None:
-        """Be given messages again. Raises MeshError."""
-        await self._api("POST", "/resume")
+        """Take messages again. Raises MeshError."""
+        await self.ask("POST", "/v1/self/resume")
 
     async def drain(self) -> None:
-        """Be given nothing any more, for the rest of the sidecar's process: before the pod stops. Raises MeshError."""
-        await self._api("POST", "/drain")
-
-    async def _api(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
-        found = await self.ask(method, "/v1/self" + path, body)
-        return found if isinstance(found, dict) else {}
+        """Take no more messages until the sidecar ends. Call this before the pod stops. Raises MeshError."""
+        await self.ask("POST", "/v1/self/drain")
 
     async def ask(self, method: str, path: str, body: Any = None) -> Any:
-        """The sidecar's own API, `/v1/...`; what changes it is allowed. Returns the decoded answer. Raises CallError."""
+        """A request to the sidecar's own API, `/v1/...`, which may change the sidecar. Returns the decoded answer.
+        Raises CallError."""
         given, sent = compose(body)
         given.append((b"Meshq-Api", b"1"))
         return as_answer(await self._good_answer(self._requests.to_sidecar(method, path.encode(), given, sent)), Any)
 
     async def look(self, path: str) -> HttpResponse:
-        """A GET of the sidecar's own API, whatever it answers. Raises MeshError where nothing answers."""
+        """GET a path of the sidecar's own API, and return the response whatever its status. Raises MeshError if no
+        response comes."""
         return await self.transport.ask(self._requests.to_sidecar("GET", path.encode(), [], None), OWN)
 
     async def _good_answer(self, request: HttpRequest, timeout: float = OWN) -> HttpResponse:
-        """Raises CallError for one of 400 or more."""
+        """Raises CallError for a status of 400 or more."""
         response = await self.transport.ask(request, timeout)
         if (error := error_of(response)) is not None:
             raise error
@@ -489,7 +486,7 @@ def _let_go() -> None:
         each.let_go()
 
 
-# At once, and not when one is next used: by then the numbers of its sockets may be those of the program's own files.
+# At the fork, not at the next use of a Mesh: by then the child may have reused its sockets' descriptors.
 os.register_at_fork(after_in_child=_let_go)
 
 
@@ -509,4 +506,4 @@ def _positive(timeout: Seconds) -> float:
 
 
 _NOT_YET = frozenset({Code.UNKNOWN_SERVICE.value, Code.OVERLOADED.value})
-"""What becomes otherwise without anybody doing anything about it."""
+"""Transient errors, which `watch` waits out."""

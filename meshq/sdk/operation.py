@@ -12,9 +12,8 @@ from urllib.parse import quote, urlencode
 
 _OPERATION = re.compile(r"(?:([A-Za-z]{1,32}) +)?(/[!-~]*)", re.ASCII)
 _PLACE = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNORECASE)
-SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
-REPEATABLE = SAFE | {"PUT", "DELETE"}
-"""RFC 9110 section 9.2.2: repeating such a request changes nothing more."""
+PATH_SAFE = "/!$&'()*+,;=:@~"
+"""The characters that need no percent-encoding in a path (RFC 3986 3.3)."""
 
 
 class Operation(NamedTuple):
@@ -41,8 +40,8 @@ def parse(text: str) -> Operation:
 
 
 def with_params(path: str, params: Mapping[str, object]) -> str:
-    """The path with `params` in the places that it names, and the others in its query: a list several times, None not
-    at all. Raises ValueError, and TypeError for a value that has no form in a URL.
+    """Fill the path's parameters from `params`, and put the other values into the query: a list repeats its name, and
+    None is left out. Raises ValueError, or TypeError for a value that cannot be written in a URL.
 
     >>> with_params("/orders/{id}", {"id": "a/b", "limit": 5, "tag": ["x", "y"], "page": None})
     '/orders/a%2Fb?limit=5&tag=x&tag=y'
@@ -81,7 +80,7 @@ def _written(value: object) -> str:
 
 
 class Template:
-    """A path with places: `/orders/{id}`, `/files/{name:path}`."""
+    """A path with parameters: `/orders/{id}`, `/files/{name:path}`."""
 
     def __init__(self, text: str) -> None:
         if not text.startswith("/"):
@@ -95,7 +94,7 @@ class Template:
             raise ValueError(f"the path {text!r} has a malformed parameter: write {{name}} or {{name:path}}")
         pattern = ""
         for between, name, path in zip_longest(parts[::3], parts[1::3], parts[2::3]):
-            pattern += re.escape(quote(between, safe="/%!$&'()*+,;=:@~"))
+            pattern += re.escape(quote(between, safe=PATH_SAFE + "%"))
             pattern += f"(?P<{name}>{'.+' if path else '[^/]+'})" if name else ""
         self._pattern = re.compile(pattern)
 

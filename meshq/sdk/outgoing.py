@@ -8,33 +8,34 @@ from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
 from meshq.core.errors import Code
-from meshq.core.http import Headers, HttpRequest, are_names, controls
+from meshq.core.http import SAFE_METHODS, Headers, HttpRequest, are_names, controls
 from meshq.core.message import MAX_FIELDS, MAX_KEY
 from meshq.sdk import tracing
 from meshq.sdk.bodies import MAX_BODY, encode
 from meshq.sdk.current import current
-from meshq.sdk.operation import REPEATABLE, parse, with_params
+from meshq.sdk.operation import parse, with_params
 from meshq.sdk.problem import mesh_error
 from meshq.sdk.retrying import Retry
 from meshq.sdk.times import Moment, Seconds, seconds, unix_time
 
 MAX_FIELDS_BYTES = 64 * 1024
-"""As much as a sidecar takes over HTTP."""
+"""A sidecar's limit over HTTP."""
 Priority = Literal["low", "normal", "high"]
 
 
 class Options(TypedDict, total=False):
-    """What can be said of every call and event."""
+    """The options of every call and event."""
 
     key: str | None
-    """Ordering key: messages with the same one are handled one after the other. The service must be ordered, or the subscription."""
+    """Ordering key: messages with the same key are handled one after the other, if the service or the subscription is
+    ordered."""
     deadline: Moment | None
-    """It is not started after that."""
+    """No handler starts after this time."""
     priority: Priority | None
     headers: Mapping[str, str] | None
-    """Further fields for who gets it."""
+    """Further fields for the receiver."""
     content_type: str | None
-    """Of the body; `application/msgpack` encodes it so."""
+    """The body's content type. With `application/msgpack` the body is encoded as msgpack."""
 
 
 class CallOptions(Options, total=False):
@@ -57,7 +58,7 @@ class SendOptions(Options, total=False):
 
 
 def field(name: str, value: str) -> tuple[bytes, bytes]:
-    """One header field, in UTF-8. Raises ValueError for what is none.
+    """One header field, in UTF-8. Raises ValueError for an invalid name or value.
 
     >>> field("X-User", "Zoë")
     (b'X-User', b'Zo\\xc3\\xab')
@@ -96,7 +97,7 @@ def compose(
 
 
 def duration(given: Seconds) -> bytes:
-    """As fields have it. Raises ValueError.
+    """A duration as the value of a field. Raises ValueError.
 
     >>> duration(2.5)
     b'2500ms'
@@ -105,12 +106,13 @@ def duration(given: Seconds) -> bytes:
 
 
 def segment(text: str) -> bytes:
-    """One segment of a path: `orders@>=2.1,<3`. Whether it is an address the sidecar says."""
+    """One segment of a path: `orders@>=2.1,<3`. The sidecar checks whether it is an address."""
     return quote(text, safe="@^~,=.-").encode()
 
 
 def checked(request: HttpRequest) -> HttpRequest:
-    """The same. Raises Problem `too-large` for a body that no sidecar takes, ValueError for more fields than that."""
+    """Returns the request. Raises MeshError `too-large` if the body exceeds MAX_BODY, ValueError if the header fields
+    exceed their limits."""
     if request.body is not None and len(request.body) > MAX_BODY:
         detail = f"the body is over {MAX_BODY} bytes, more than any sidecar accepts"
         raise mesh_error(Code.TOO_LARGE, detail)
@@ -121,7 +123,7 @@ def checked(request: HttpRequest) -> HttpRequest:
 
 
 class SidecarRequests:
-    """The requests of one Mesh. `token` is what MESHQ_API_TOKEN is at its sidecar, or ""."""
+    """The requests of one Mesh. `token` is the sidecar's MESHQ_API_TOKEN, or ""."""
 
     def __init__(self, token: str) -> None:
         self._always: Headers = [field("Meshq-Token", token)] if token else []
@@ -138,12 +140,12 @@ class SidecarRequests:
         *,
         waited: bool,
     ) -> tuple[HttpRequest, str]:
-        """The request, and the key that it has from the message whose handler asks."""
+        """The request, and the key that it inherits from the running handler's message, or ""."""
         method, path = parse(operation)
         if params is not None or "{" in path:
             path = with_params(path, params or {})
         nested = ""
-        if idempotency_key is None and method not in REPEATABLE:
+        if idempotency_key is None and method not in SAFE_METHODS:
             nested, idempotency_key = _key(f"{address} {method} {path}", body, retry)
         if idempotency_key:
             given.append(field("Idempotency-Key", idempotency_key))
@@ -162,8 +164,8 @@ class SidecarRequests:
     def to_sidecar(
         self, method: str, target: bytes, given: Headers, body: bytes | None, *, waited: bool = False
     ) -> HttpRequest:
-        """`waited`: a call whose answer is waited for, so the deadline of what is handled here holds for it. Raises MeshError `too-large`,
-        ValueError."""
+        """`waited`: the caller waits for the answer, so the call inherits the running handler's deadline. Raises
+        MeshError `too-large`, ValueError."""
         handled = current()
         inherited = tracing.current_span()
         if handled is not None:
@@ -178,8 +180,8 @@ class SidecarRequests:
 
 
 def _key(what: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:
-    """The idempotency key of what is asked in a handler of a message that may be repeated, twice; else "" and that of a
-    call which repeats itself."""
+    """The key that a call inherits from the running handler's message, and the key to send. A call with `retry` that
+    inherits none sends a random key. "": no key."""
     handled = current()
     nested = "" if handled is None else handled.nested.key(what, body)
     return nested, nested or ("" if retry is None else os.urandom(16).hex())

@@ -1,8 +1,7 @@
-"""What goes wrong: `Problem` is the answer of a handler that cannot do what it is asked, `CallError` a call of this app
-that failed.
+"""Errors: a handler raises `Problem` to answer with an error, and `CallError` means that a call of this app failed.
 
-A handler that does not catch a CallError has failed itself: what its caller asked for was not done, whatever the other
-service said.
+A handler that does not catch a CallError has failed: its own caller's request was not carried out, whatever the other
+service answered.
 """
 
 import json
@@ -11,17 +10,17 @@ from math import ceil
 from typing import Any, ClassVar
 
 from meshq.core.errors import TABLE, Code
-from meshq.core.http import PROBLEM_TYPE, HttpResponse, header
+from meshq.core.http import PROBLEM_TYPE, HttpResponse, error_code, header
 from meshq.sdk.times import Seconds, seconds
 
 APP_ERROR = "app-error"
-"""The code of an app's own error that names none."""
+"""The code of an app's error response that has no code of its own."""
 INVALID = "invalid"
-"""The code of a body or parameter that is not what the handler takes."""
+"""The code of a body or parameter that fails validation."""
 REJECTED = "rejected"
 """The code of `Context.reject`."""
 HANDLER_FAILED = "handler-failed"
-"""The code of a handler that raised something else than a Problem."""
+"""The code of a handler that raised an exception other than Problem."""
 
 UNPROCESSABLE = 422
 _BY_TABLE = {code.value: info for code, info in TABLE.items()}
@@ -30,20 +29,20 @@ _PROBLEM_JSON = (b"Content-Type", b"application/problem+json")
 
 
 class Problem(Exception):
-    """Raise it in a handler: it is the answer. A durable message is then tried again if the problem is `retryable`,
-    otherwise it is a dead letter at once.
+    """Raise a Problem in a handler to answer with an error. A durable message is then tried again if the problem is
+    `retryable`; otherwise it becomes a dead letter at once.
 
     Args:
         code: for machines: your own, or one of `Code`.
         detail: a sentence for people.
-        status: the HTTP status. Default: that of the `Code`, else 422 where another attempt is no use, and 500.
+        status: the HTTP status. Default: that of the `Code`, else 422 if `retryable` is False, else 500.
         retryable: whether another attempt may succeed. Default: as the code or the status says.
-        retry_after: a time to wait before that.
+        retry_after: how long to wait before another attempt.
         fields: further members, for machines; JSON.
 
     Raises:
-        TypeError: the code is a status, as that of an HTTPException.
-        ValueError: the status is below 400, or `retry_after` is no time.
+        TypeError: the code is not a string, such as the status that an HTTPException takes first.
+        ValueError: the status is below 400, or `retry_after` is not a valid duration.
 
     Example:
         >>> problem = Problem("sold-out", "no tea is left", status=409)
@@ -83,14 +82,14 @@ class Problem(Exception):
         self.retry_after = None if retry_after is None else seconds(retry_after)
         self.fields = dict(fields or {})
         self.left = ""
-        """What this attempt leaves for the next one (`Meshq-Again`)."""
+        """The text that this attempt leaves for the next one (`Meshq-Again`)."""
         super().__init__(f"{code} ({self.status}): {detail}" if detail else f"{code} ({self.status})")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuilt, (type(self), self.args), vars(self)
 
     def as_response(self) -> HttpResponse:
-        """The `application/problem+json` answer (RFC 9457) of an app that says so; `Meshq-Error` is for the mesh alone."""
+        """The app's `application/problem+json` response (RFC 9457). Only the mesh itself sets `Meshq-Error`."""
         title = _BY_TABLE[self.code].title if self.code in _BY_TABLE else self.code.replace("-", " ").capitalize()
         body = {
             **self.fields,
@@ -110,9 +109,9 @@ class Problem(Exception):
 
 
 class CallError(Problem):
-    """A call, a durable call or an event of this app failed. Catch it by its class: `AppError`, `MeshError`, and the
-    built-in `TimeoutError` where no answer came in time. To give the caller of your handler an answer of your own,
-    `raise Problem(...) from error`."""
+    """A call, a durable call or an event of this app failed. Catch `AppError`, `MeshError`, or the built-in
+    `TimeoutError` if no answer came in time. To give your handler's caller an answer of your own, `raise Problem(...)
+    from error`."""
 
     by_mesh: ClassVar[bool] = False
 
@@ -122,8 +121,8 @@ class AppError(CallError):
 
 
 class MeshError(CallError):
-    """The mesh refused the call or could not deliver it; `code` is one of `Code`. With `Code.BAD_GATEWAY` nobody knows
-    whether it was handled."""
+    """The mesh refused the call or could not deliver it; `code` is one of `Code`. With `Code.BAD_GATEWAY` the call may
+    have been handled."""
 
     by_mesh = True
 
@@ -133,7 +132,7 @@ class CallTimeout(MeshError, TimeoutError):
 
 
 def mesh_error(code: Code, detail: str, **more: Any) -> MeshError:
-    """Of the class that the code has. `more`: as of Problem."""
+    """A MeshError, or a CallTimeout for `deadline`. `more` are the options of Problem."""
     return (CallTimeout if code is Code.DEADLINE else MeshError)(code, detail, **more)
 
 
@@ -141,14 +140,14 @@ _MEMBERS = frozenset({"type", "title", "status", "detail", "code", "retryable", 
 
 
 def error_of(response: HttpResponse) -> CallError | None:
-    """What a response of 400 or more says; None for another one."""
+    """The error in a response with a status of 400 or more; None for other responses."""
     if response.status < 400:
         return None
-    by_mesh = header(response.headers, b"meshq-error")
+    by_mesh = error_code(response)
     said = _members(response)
-    code = by_mesh.decode("latin-1") if by_mesh is not None else str(said.get("code") or APP_ERROR)
+    code = by_mesh or str(said.get("code") or APP_ERROR)
     retryable = said.get("retryable")
-    kind = AppError if by_mesh is None else CallTimeout if code == Code.DEADLINE else MeshError
+    kind = AppError if not by_mesh else CallTimeout if code == Code.DEADLINE else MeshError
     return kind(
         code,
         str(said.get("detail") or response.body[:200].decode("utf-8", "replace").strip()),
@@ -165,12 +164,12 @@ def no_sidecar(url: str, waited: float, why: object) -> MeshError:
 
 
 def closed() -> MeshError:
-    """Whoever waits for something of a Mesh that is closed meanwhile."""
+    """The error for calls that still wait when their Mesh is closed."""
     return MeshError(Code.UNAVAILABLE, "this Mesh was closed in the meantime", retryable=False)
 
 
 def _rebuilt(kind: type[Problem], args: tuple[Any, ...]) -> Problem:
-    """Without its `__init__`: that of an app's own class takes something else."""
+    """Unpickles without `__init__`, because an app's own class may have other parameters."""
     found = kind.__new__(kind)
     found.args = args
     return found
@@ -187,5 +186,5 @@ def _members(response: HttpResponse) -> dict[str, Any]:
 
 
 def _seconds(value: bytes | None) -> float | None:
-    """Of Retry-After; a date in it, which nobody here sends, is passed over."""
+    """The seconds of Retry-After. A date, which meshq never sends, is ignored."""
     return float(value) if value is not None and value.isdigit() and len(value) < 10 else None

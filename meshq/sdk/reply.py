@@ -13,34 +13,34 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar as DefaultedTypeVar
 
     Body = DefaultedTypeVar("Body", default=Any)
-else:  # Python has defaults of its own from 3.13 on
+else:  # typing.TypeVar takes a default only from Python 3.13 on
     Body = TypeVar("Body")
 
 BAD_ANSWER = 502
-_WITHOUT_BODY = (204, 304)
+WITHOUT_BODY = (204, 304)
 
 
 @dataclass(frozen=True)
 class Reply(Generic[Body]):
-    """An answer that is more than its body: what a handler returns to choose the status or add fields (a plain value is
-    a 200 with that body, None a 204), and what `returns=Reply` or `returns=Reply[Order]` gives to a caller.
+    """An answer with its status and header fields. A handler returns a Reply to set them (a plain value gives a 200,
+    None a 204). A caller gets one with `returns=Reply` or `returns=Reply[Order]`.
 
     Example:
         >>> Reply({"id": 7}, status=201, headers={"Location": "/orders/7"}).status
         201
 
     Raises:
-        ValueError: the status is no answer's.
+        ValueError: the status is not between 200 and 999.
     """
 
     body: Body = None  # type: ignore[assignment]
-    """As of `Mesh.call`; to a caller of `returns=Reply`, what its content type says."""
+    """Like the body of `Mesh.call`. With `returns=Reply` it is decoded by its content type."""
     status: int = 200
     """200 to 999."""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """To a caller, by their names in any case."""
+    """In a received Reply, the names are case-insensitive."""
     content_type: str | None = None
-    """None: by the body."""
+    """None: the body's type decides."""
 
     def __post_init__(self) -> None:
         if not 200 <= self.status <= 999:
@@ -48,8 +48,8 @@ class Reply(Generic[Body]):
 
 
 def as_response(result: Any, request: HttpRequest, declared: Any = Any, status: int = 200) -> HttpResponse:
-    """What a handler of `request` returned as a response; `declared` is the type that it says its answers have, `status` that of one that
-    is no `Reply`. Raises TypeError, ValueError for what has no form."""
+    """A handler's result as the response to `request`. `declared` is the handler's return type; `status` is for a
+    result that is not a `Reply`. Raises TypeError, ValueError if the result cannot be encoded."""
     is_head = request.method == b"HEAD"
     if isinstance(result, Reply):
         reply, declared = result, Any if result.body is None else body_type(declared)
@@ -63,19 +63,20 @@ def as_response(result: Any, request: HttpRequest, declared: Any = Any, status: 
     status = 204 if reply.status == 200 and encoded.body is None else reply.status
     headers = [as_field("Content-Type", encoded.content_type)] if encoded.content_type else []
     headers += [as_field(name, value) for name, value in reply.headers.items()]
-    has_body = not is_head and status not in _WITHOUT_BODY
+    has_body = not is_head and status not in WITHOUT_BODY
     if is_head and encoded.body is not None:
         headers.append((b"Content-Length", b"%d" % len(encoded.body)))
     return HttpResponse(status, headers, encoded.body or b"" if has_body else b"")
 
 
 def body_type(declared: Any) -> Any:
-    """Of `Reply[Order]` it is Order; of what is no such thing Any, because a Reply may stand for it."""
+    """Order for `Reply[Order]`. Any for other types, because a handler may always return a Reply instead."""
     return get_args(declared)[0] if get_origin(declared) is Reply else Any
 
 
 def as_answer(response: HttpResponse, returns: Any, what: str = "the answer", is_head: bool = False) -> Any:
-    """A response as `returns`; that to a HEAD tells of a body but has none. Raises AppError `invalid`, with status 502."""
+    """A response as `returns`; the response to a HEAD describes a body but has none. Raises AppError `invalid`, with
+    status 502."""
     content_type = (header(response.headers, b"content-type") or b"").decode("latin-1")
     body = None if is_head or not (response.body or content_type) else response.body
     try:
@@ -85,14 +86,12 @@ def as_answer(response: HttpResponse, returns: Any, what: str = "the answer", is
             return Reply(value, response.status, headers, content_type or None)
         return decode(body, content_type, returns)
     except Invalid as invalid:
-        why = invalid.problem
-        raise AppError(
-            why.code, f"{what}: {why.detail}", status=BAD_ANSWER, retryable=False, fields=why.fields
-        ) from None
+        detail = f"{what}: {invalid.detail}"
+        raise AppError(invalid.code, detail, status=BAD_ANSWER, retryable=False, fields=invalid.fields) from None
 
 
 class Fields(dict[str, str]):
-    """Header fields by their names, which are in lower case and may be asked for in any.
+    """Header fields by name. Names are stored in lower case, and lookups are case-insensitive.
 
     >>> fields = Fields({"x-user": "zoe"})
     >>> fields["X-User"], fields.get("X-User"), "X-User" in fields
@@ -113,7 +112,7 @@ class Fields(dict[str, str]):
 
 
 def by_name(headers: list[tuple[bytes, bytes]]) -> Fields:
-    """Of a repeated field the last. Values are UTF-8, or else what HTTP once had: Latin-1."""
+    """If a field is repeated, the last one counts. Values are UTF-8, or else Latin-1 as in early HTTP."""
     return Fields({name.decode("latin-1").lower(): _text(value) for name, value in headers})
 
 

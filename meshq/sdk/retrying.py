@@ -16,10 +16,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """How often, and how soon.
+    """How often and how soon a failed call is repeated.
 
-    Pauses are drawn from 0 to `first`, then to twice that, at most to `most` ("full jitter": Brooker, Exponential
-    Backoff And Jitter, AWS Architecture Blog 2015); where the problem says how long to wait, that comes on top.
+    Each pause is drawn from 0 to a bound that starts at `first` and doubles up to `most` ("full jitter": Brooker,
+    Exponential Backoff And Jitter, AWS Architecture Blog 2015). The problem's `retry_after` is added.
 
     Example:
         >>> Retry(attempts=3).pause(1, Problem("overloaded", retry_after=2.0), left=10.0, random=lambda: 0.5)
@@ -29,15 +29,15 @@ class Retry:
     """
 
     attempts: int = 3
-    """In all."""
+    """The first attempt counts too."""
     within: Seconds | None = None
-    """A time after which no further one begins. None: the call's own timeout, or the deadline of what is handled here."""
+    """After this time no attempt begins. None: the call's own timeout, or the running handler's deadline."""
     first: Seconds = 0.1
     most: Seconds = 5.0
 
     def pause(self, attempt: int, problem: Problem, left: float | None, random: Callable[[], float]) -> float | None:
-        """Seconds to wait after the failed `attempt` (from 1); None: give up. `left` is the time there still is, in
-        seconds."""
+        """Seconds to wait after the failed `attempt` (from 1), or None to give up. `left` is the seconds that
+        remain."""
         if attempt >= self.attempts or not problem.retryable:
             return None
         longest = min(seconds(self.most), seconds(self.first) * 2.0 ** (attempt - 1))
@@ -46,7 +46,7 @@ class Retry:
 
 
 async def retrying(call: Callable[[], Awaitable[T]], retry: Retry) -> T:
-    """Call until it succeeds, or `retry` says that it is enough; then the last Problem is raised.
+    """Repeat `call` until it succeeds or `retry` gives up; then raise the last Problem.
 
     Example:
         >>> calls = []

@@ -1,4 +1,4 @@
-"""Handlers by their decorators: those of a whole service, or a part of them in a module of its own."""
+"""Decorators that collect handlers: for a whole service, or for one module of it."""
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -30,11 +30,11 @@ class _Included(NamedTuple):
 
 
 class Router:
-    """Handlers that a Service includes, as FastAPI's APIRouter.
+    """A group of handlers for a Service to include, like FastAPI's APIRouter.
 
     Args:
-        prefix: before the paths of all its requests, `/orders`.
-        dependencies: called before each handler of a request: `[Depends(signed_in)]`.
+        prefix: put before the path of each route: `/orders`.
+        dependencies: called before the handler of each route: `[Depends(signed_in)]`.
 
     Example:
         >>> parcels = Router(prefix="/parcels")
@@ -53,7 +53,7 @@ class Router:
         self._upgrades: list[Upgrade] = []
         self._included: list[_Included] = []
         self._changed: list[Callable[[], None]] = []
-        """Called when there is one more handler."""
+        """Called when a handler is added."""
 
     def get(self, path: str, *, status_code: int = 200) -> Callable[[F], F]:
         """As `route`."""
@@ -76,11 +76,12 @@ class Router:
         return self.route("DELETE", path, status_code=status_code)
 
     def route(self, method: str, path: str, *, status_code: int = 200) -> Callable[[F], F]:
-        """Handle requests of this method and path, `/orders/{id}`. The function may be async; one that is not runs in a
+        """Handle requests with this method and path, such as `/orders/{id}`. A function that is not async runs in a
         thread.
 
-        It returns a model, a dataclass, whatever JSON has, bytes, str, None (204), or a `Reply` with another status than `status_code`.
-        An answer has what the function's return type has, and no more. What it raises besides `Problem` is a 500 and in the log.
+        The function returns a model, a dataclass, a JSON value, bytes, str, None (204), or a `Reply` with its own
+        status. The answer has only the fields of the function's return type. An exception other than `Problem` is
+        logged, and gives a 500.
 
         Raises:
             TypeError, ValueError: a parameter has no place in the request; the path is malformed, or handled already.
@@ -112,12 +113,12 @@ class Router:
         """Handle events: `payments.settled@1`, or with a pattern `payments.*`.
 
         Args:
-            event: name or pattern, and major version (1 where none is named).
-            mode: who gets an event: one instance of the service, every one (`broadcast`), one at a time for each key (`ordered`) or for
-                all (`exclusive`); `replay` begins with what was before.
-            name: of the subscription, which the service's instances share; default: made of the event and the mode.
+            event: name or pattern, and major version (default: 1).
+            mode: `shared` gives each event to one instance of the service, `broadcast` to every instance; `ordered`
+                handles one event at a time per key, `exclusive` one at a time in all; `replay` begins with past events.
+            name: the subscription's name, shared by the service's instances; default: made of the event and the mode.
             filter: attributes and fields an event must have.
-            start: of a replay: `first`, `next`, the number of a message, or a time.
+            start: where a replay begins: `first`, `next`, the number of a message, or a time.
 
         Raises:
             TypeError, ValueError: as `route`.
@@ -130,18 +131,18 @@ class Router:
             if called and any(each.name == called for each in self._ons):
                 raise ValueError(f"there is a subscription {called!r} already")
             wants = dict(filter or {})
-            self._ons.append(On(pattern.text, pattern.major, wanted, called, wants, begin, read(function, None)))
+            self._ons.append(On(pattern, wanted, called, wants, begin, read(function, None)))
             self._tell()
             return function
 
         return add
 
     def upgrade(self, event: str, old: int, new: int) -> Callable[[F], F]:
-        """Make of an event of major `old` one of major `new`, so that old ones reach the handler of the new. Several
-        make a chain. One that raises fails the event, as its handler would.
+        """The function turns an event of major `old` into one of major `new`, so that old events reach the new handler.
+        Several upgrades make a chain. An exception in an upgrade fails the event, as one in the handler would.
 
         Raises:
-            ValueError: the event is none, or `new` is not above `old`.
+            ValueError: the event's name is malformed, or `new` is not above `old`.
             TypeError: the function is async, or takes more than the event and its Context.
 
         Example::
@@ -163,15 +164,15 @@ class Router:
         return add
 
     def include_router(self, router: "Router", *, prefix: str = "", dependencies: Sequence[Any] = ()) -> None:
-        """Take over the handlers of another one, also those that it gets later. `prefix` and `dependencies` come before its own. Raises
-        ValueError where one handles what another does."""
+        """Include the handlers of `router`, even those added later. `prefix` and `dependencies` come before its own.
+        Raises ValueError if two handlers have the same method and path."""
         self._included.append(_Included(router, prefix, tuple(dependencies)))
         router._changed.append(self._tell)
         self._tell()
 
     @property
     def routes(self) -> tuple[HandlerRoute, ...]:
-        """Of the requests, in the order of their decorators. Raises TypeError, ValueError: as `route`."""
+        """The handlers of requests, in the order of their decorators. Raises TypeError, ValueError: as `route`."""
         found: dict[tuple[str, str], HandlerRoute] = {}
         for route in self._all_routes("", ()):
             if found.setdefault((route.method, route.path.text), route) is not route:
@@ -180,7 +181,7 @@ class Router:
 
     @property
     def ons(self) -> tuple[On, ...]:
-        """The events, in the order of their decorators."""
+        """The handlers of events, in the order of their decorators."""
         return (*self._ons, *(each for router in self._routers for each in router.ons))
 
     @property
@@ -190,7 +191,7 @@ class Router:
 
     @property
     def _routers(self) -> "Iterable[Router]":
-        """Each once, though it may be included under several prefixes."""
+        """Each included router once, even if it has several prefixes."""
         return dict.fromkeys(each.router for each in self._included)
 
     def _all_routes(self, prefix: str, before: tuple[Any, ...]) -> Iterator[HandlerRoute]:

@@ -1,6 +1,6 @@
-"""Runs a handler with its dependencies. What is not async runs in a thread.
+"""Runs a handler with its dependencies. A function that is not async runs in a thread.
 
-What a handler did not await, call or say may not look done: a coroutine that it returns is awaited, and one that it forgot is an error.
+Work that a handler did not do must not look done: a returned coroutine is awaited, and a forgotten `await` is an error.
 """
 
 import asyncio
@@ -14,28 +14,23 @@ from typing import Any, TypeVar
 
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.sdk.context import Context
-from meshq.sdk.handlers import Dependency, Function, Handler, called
+from meshq.sdk.handlers import Dependency, Function, Handler, Places, Query, called
 
 T = TypeVar("T")
 _UNSET = object()
 
 Conclude = Callable[[Any, Handler, HttpRequest], HttpResponse]
-"""Makes of what a handler returned the response. Raises TypeError, ValueError."""
+"""Turns a handler's result into the response. Raises TypeError, ValueError."""
 
 
 def run_handler(
-    handler: Handler,
-    arguments: dict[str, Any],
-    conclude: Conclude,
-    request: HttpRequest,
-    context: Context,
-    places: dict[str, str],
-    query: dict[str, list[str]],
+    handler: Handler, arguments: dict[str, Any], conclude: Conclude, context: Context, places: Places, query: Query
 ) -> Awaitable[HttpResponse]:
-    """The response of the handler, called with `arguments`. Its dependencies take theirs from the request. `conclude` gets the result."""
+    """The response of the handler, called with `arguments`. Its dependencies take theirs from the request. `conclude`
+    gets the result."""
     if not handler.dependencies:
-        return _run(handler, arguments, conclude, request)
-    return _with_dependencies(handler, arguments, conclude, request, context, places, query)
+        return _run(handler, arguments, conclude, context.request)
+    return _with_dependencies(handler, arguments, conclude, context, places, query)
 
 
 async def _run(handler: Handler, arguments: dict[str, Any], conclude: Conclude, request: HttpRequest) -> HttpResponse:
@@ -49,8 +44,8 @@ async def _run(handler: Handler, arguments: dict[str, Any], conclude: Conclude, 
 
 
 async def _to_its_end(function: Function, arguments: dict[str, Any]) -> Any:
-    """In a thread. Nobody can cancel one that has begun, so a cancelled task waits for it: the session or transaction around the handler must
-    not end while the handler works with it. A second cancellation ends that wait."""
+    """Runs the function in a thread. A thread cannot be cancelled, so a cancelled task waits for it: the session or
+    transaction around the handler must not end while the handler uses it. A second cancellation ends that wait."""
     wanted = True
 
     def call() -> Any:
@@ -62,40 +57,34 @@ async def _to_its_end(function: Function, arguments: dict[str, Any]) -> Any:
     except asyncio.CancelledError:
         wanted = False
         await asyncio.wait((running,))
-        running.exception()  # nobody else asks for it, and asyncio would complain
+        running.exception()  # otherwise asyncio logs "exception was never retrieved"
         raise
 
 
 def _call(function: Function, arguments: dict[str, Any]) -> Any:
     try:
         return function(**arguments)
-    except StopIteration as error:  # a future cannot bear it, and would never be done
+    except StopIteration as error:  # a future cannot hold StopIteration, and would never complete
         raise RuntimeError(f"{getattr(function, '__name__', function)} raised StopIteration") from error
 
 
 async def finished(result: Any) -> Any:
-    """What a function returned that may be a wrapper around an async one."""
+    """Awaits the result if necessary: a plain function may wrap an async one."""
     while hasattr(result, "__await__"):
         result = await result
     return result
 
 
 async def _with_dependencies(
-    handler: Handler,
-    arguments: dict[str, Any],
-    conclude: Conclude,
-    request: HttpRequest,
-    context: Context,
-    places: dict[str, str],
-    query: dict[str, list[str]],
+    handler: Handler, arguments: dict[str, Any], conclude: Conclude, context: Context, places: Places, query: Query
 ) -> HttpResponse:
-    """They see everything that makes the handler fail, so that a transaction is rolled back."""
+    """The dependencies see every failure of the handler, so that a transaction is rolled back."""
     made: dict[Function, Any] = {}
 
     async def make(dependency: Dependency) -> Any:
         function = dependency.handler.function
         if not dependency.use_cache or function not in made:
-            own = dependency.handler.arguments(request, context, places, query)
+            own = dependency.handler.arguments(context, places, query)
             for each in dependency.handler.dependencies:
                 own[each.argument] = await make(each)
             made[function] = await _entered(stack, dependency.handler, own)
@@ -108,7 +97,7 @@ async def _with_dependencies(
             if each.argument:
                 arguments[each.argument] = value
         try:
-            response = await _run(handler, arguments, conclude, request)
+            response = await _run(handler, arguments, conclude, context.request)
             await settled(context)
             return response
         except BaseException as error:
@@ -120,7 +109,8 @@ async def _with_dependencies(
 
 
 async def _entered(stack: AsyncExitStack, handler: Handler, arguments: dict[str, Any]) -> Any:
-    """What a dependency returns or yields. The context variables that it sets are the handler's too, also from a thread."""
+    """The value that a dependency returns or yields. The handler sees the context variables that the dependency sets,
+    even from a thread."""
     function = called(handler.function)
     if isasyncgenfunction(function):
         return await stack.enter_async_context(asynccontextmanager(handler.function)(**arguments))
@@ -140,7 +130,7 @@ async def _entered(stack: AsyncExitStack, handler: Handler, arguments: dict[str,
 
 
 async def _in_thread(context: VariableContext, function: Callable[..., T], *args: Any) -> T:
-    """`context` gets what the function sets, and so does the running task."""
+    """The variables that the function sets are set in `context` and in the running task."""
     try:
         return await asyncio.get_running_loop().run_in_executor(None, partial(context.run, function, *args))
     finally:
@@ -150,8 +140,9 @@ async def _in_thread(context: VariableContext, function: Callable[..., T], *args
 
 
 async def settled(context: Context) -> None:
-    """Raises TypeError for a call that was not awaited, and what `retry` or `reject` raised, though the handler caught that."""
-    if "nested" in vars(context):  # it made calls
+    """Raises TypeError for a call that was not awaited, and the Problem of `retry` or `reject` if the handler caught
+    it."""
+    if "nested" in vars(context):  # the handler made calls
         await context.nested.settle()
     if context.ended is not None:
         raise context.ended

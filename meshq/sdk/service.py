@@ -5,29 +5,29 @@ import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import replace
 from functools import cache
 from inspect import signature
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.names import BadName, parse_version
-from meshq.core.names import check_service as check_name
+from meshq.core.known_subscriptions import EVENTS_PATH
+from meshq.core.names import check_service, parse_version
 from meshq.core.subscription_parsing import name_of
-from meshq.core.subscriptions import Mode, Pattern
-from meshq.sdk.dispatch import EVENTS_PATH, Dispatcher, HandlerRoute, Middleware, On, Subscribed, chain
+from meshq.core.subscriptions import Mode
+from meshq.sdk.dispatch import Dispatcher, HandlerRoute, Middleware, On, Subscribed, chain
 from meshq.sdk.handlers import Function, overridden, read
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.operation import Template
-from meshq.sdk.router import Router
-from meshq.sdk.subscribing import subscribe
+from meshq.sdk.router import F, Router
+from meshq.sdk.served import subscribe
 
 if TYPE_CHECKING:
     from meshq.sdk.web.asgi import Asgi
     from meshq.sdk.web.wsgi import Wsgi
 
 logger = logging.getLogger(__name__)
-F = TypeVar("F", bound=Function)
 M = TypeVar("M", bound=Middleware)
 Lifespan = (
     Callable[[], AbstractAsyncContextManager[object]] | Callable[["Service"], AbstractAsyncContextManager[object]]
@@ -39,11 +39,12 @@ class Service(Router):
 
     Args:
         name: as MESHQ_SERVICE of the sidecar.
-        version: SemVer, for the contracts. Callers reach the version that the sidecar has (MESHQ_SERVICE_VERSION); the log
-            warns where this is another one.
-        mesh: for calls from the handlers, and where the sidecar is; default: a new Mesh.
-        lifespan: an async context manager that is entered before the first message and left after the last. It may take the service.
-        dependencies: as of Router.
+        version: SemVer, for the contracts. Callers reach the version that the sidecar has (MESHQ_SERVICE_VERSION); a
+            warning is logged if the two differ.
+        mesh: makes the handlers' calls, and locates the sidecar; default: a new Mesh.
+        lifespan: an async context manager that is entered before the first message and left after the last. It may take
+            the service.
+        dependencies: as for Router.
 
     Raises:
         ValueError: the name or version is malformed.
@@ -69,24 +70,21 @@ class Service(Router):
         dependencies: Sequence[Any] = (),
     ) -> None:
         super().__init__(dependencies=dependencies)
-        try:
-            self.name = check_name(name)
-            self.version = str(parse_version("1.0.0" if version is None else version))
-        except BadName as error:
-            raise ValueError(str(error)) from error
+        self.name = check_service(name)
+        self.version = str(parse_version("1.0.0" if version is None else version))
         self.has_version = version is not None
-        """Whether the code says the version."""
+        """Whether `version` was given."""
         self.mesh = mesh if mesh is not None else Mesh()
         self.lifespan = lifespan
         self.dependency_overrides: dict[Function, Function] = {}
-        """For tests: the function of a `Depends`, and the one that is called instead."""
+        """For tests: the function of a `Depends` -> the function to call instead."""
         self._app_token = os.environ.get("MESHQ_APP_TOKEN", "")
         self._middleware: list[Middleware] = []
         self._on_errors: dict[type[BaseException], Function] = {}
         self._dispatcher: Dispatcher | None = None
         """None until the first request, and after each new handler."""
         self._overridden: dict[Function, Function] = {}
-        """What is overridden in it."""
+        """The overrides that the dispatcher was made with."""
         self._changed.append(self._begin_anew)
 
     def __repr__(self) -> str:
@@ -96,8 +94,8 @@ class Service(Router):
         self._dispatcher = None
 
     def middleware(self, function: M) -> M:
-        """What each message passes on its way to its handler, and its answer on the way back; the last one added is the outermost.
-        `call_next` raises what makes the handler fail, so that a transaction around it is rolled back.
+        """Add a middleware: every message and its answer pass through the function. The last one added is the
+        outermost. `call_next` raises the handler's exception, so that a transaction around it is rolled back.
 
         Example::
 
@@ -108,7 +106,7 @@ class Service(Router):
                 print(ctx.request.target, reply.status, time.monotonic() - began)
                 return reply
 
-        Raises TypeError for what is no function.
+        Raises TypeError if `function` is not callable.
         """
         if not callable(function):
             raise TypeError(f"{function!r} is no function: write @middleware above one, without an argument")
@@ -117,8 +115,9 @@ class Service(Router):
         return function
 
     def exception_handler(self, kind: type[BaseException]) -> Callable[[F], F]:
-        """What answers where a handler raised this. One that returns nothing leaves it a failure. That of `Exception` is for failures alone: a
-        `Problem`, also of `Context.retry`, is an answer already.
+        """The function answers when a handler raises `kind`. If it returns None, the exception is treated as uncaught.
+        A function for `Exception` gets only failures: a `Problem`, including that of `Context.retry`, is an answer
+        already.
 
         Example::
 
@@ -126,7 +125,7 @@ class Service(Router):
             async def missing(ctx: Context, error: LookupError) -> Problem:
                 return Problem("not-found", str(error), status=404)
 
-        Raises TypeError for what is no class of exceptions.
+        Raises TypeError if `kind` is not an exception class.
         """
         if not (isinstance(kind, type) and issubclass(kind, BaseException)):
             raise TypeError(
@@ -141,20 +140,21 @@ class Service(Router):
         return add
 
     def subscriptions(self, prefix: str = "") -> dict[str, dict[str, Any]]:
-        """Name -> what `PUT /v1/subscriptions/<name>` takes; an older major of an event that is upgraded has one of its own.
-        `prefix` is where the handlers are mounted."""
+        """Name -> body of `PUT /v1/subscriptions/<name>`. Each older major version that is upgraded has its own
+        subscription. `prefix` is where the handlers are mounted."""
         found: dict[str, dict[str, Any]] = {}
-        unnamed = Counter((on.event, on.major, on.mode) for on in self.ons if not on.name)
-        for (event, major, _), handlers in unnamed.items():
+        unnamed = Counter((on.pattern, on.mode) for on in self.ons if not on.name)
+        for (pattern, _), handlers in unnamed.items():
             if handlers > 1:
                 logger.warning(
-                    "%d handlers of %s@%d are told apart by their order alone: give each a name=..., or after a release that changes their order "
+                    "%d handlers of %s are told apart by their order alone: give each a name=..., or after a release that changes their order "
                     "one gets the events that wait for another",
-                    *(handlers, event, major),
+                    *(handlers, pattern),
                 )
-        for name, (on, major, _) in self.subscribed.items():
+        for name, each in self.subscribed.items():
+            on = each.on
             said: dict[str, Any] = {
-                "events" if on.wild else "event": f"{on.event}@{major}",
+                "events" if each.pattern.wild else "event": str(each.pattern),
                 "path": prefix + EVENTS_PATH + name,
                 "mode": on.mode.value,
             }
@@ -167,34 +167,35 @@ class Service(Router):
 
     @property
     def subscribed(self) -> dict[str, Subscribed]:
-        """By the names of the subscriptions. Where the app gives no name it is made of the event and the mode, and not of the function: that
-        may be renamed, and what waits in the queue still finds its handler. The mode is in it because the queues of one cannot become those
-        of another. Raises ValueError where two have one name."""
+        """The subscriptions by name. The default name is made of the event and the mode. It leaves out the function, so
+        waiting events find a renamed handler. It has the mode, because each mode needs queues of its own. Raises
+        ValueError if two subscriptions have the same name."""
         found: dict[str, Subscribed] = {}
 
         def add(on: On, major: int, called: str) -> None:
+            pattern = on.pattern._replace(major=major)
             kind = () if on.mode is Mode.SHARED else (on.mode.value,)
-            numbered = (name_of(Pattern(on.event, major), *kind, *((str(n),) if n > 1 else ())) for n in count(1))
+            numbered = (name_of(pattern, *kind, *((str(n),) if n > 1 else ())) for n in count(1))
             name = called or next(each for each in numbered if each not in found)
             if name in found:
                 raise ValueError(f"there are two subscriptions {name!r}: give one another name")
-            found[name] = Subscribed(on, major, chain(self.upgrades, on.event, major, on.major))
+            found[name] = Subscribed(on, pattern, chain(self.upgrades, pattern.text, major, on.pattern.major))
 
         for on in sorted(self.ons, key=lambda on: not on.name):
-            add(on, on.major, on.name)
+            add(on, on.pattern.major, on.name)
         for on in self.ons:
-            for major in self._older(on):
+            for major in self._older(*on.pattern):
                 add(on, major, on.name and f"{on.name}-v{major}")
         return found
 
-    def _older(self, on: On) -> list[int]:
-        """Majors that upgrades lead from to this one."""
-        olds = {each.old for each in self.upgrades if each.event == on.event}
-        return sorted(old for old in olds if chain(self.upgrades, on.event, old, on.major))
+    def _older(self, event: str, major: int) -> list[int]:
+        """The majors that upgrades turn into this major of the event."""
+        olds = {each.old for each in self.upgrades if each.event == event}
+        return sorted(old for old in olds if chain(self.upgrades, event, old, major))
 
     async def respond(self, request: HttpRequest, *, linked: bool = False) -> HttpResponse:
-        """One request, handled; `linked`: it came over the link to the sidecar, where nobody else can ask. Never raises but when it is
-        cancelled."""
+        """Handle one request. `linked`: it came over the link, so it is from the sidecar. Raises only on
+        cancellation."""
         if self._dispatcher is None or self._overridden != self.dependency_overrides:
             self._overridden = dict(self.dependency_overrides)
             self._dispatcher = self._dispatching()
@@ -208,32 +209,32 @@ class Service(Router):
         found = Dispatcher(self.mesh, self._app_token, self._middleware, self._on_errors, documents)
         for route in self.routes:
             found.add(route._replace(handler=overridden(route.handler, self._overridden, route.path, route.method)))
-        for name, (on, major, steps) in self.subscribed.items():
-            on = on._replace(handler=overridden(on.handler, self._overridden))
-            found.add_event(EVENTS_PATH + name, on, major, steps)
+        for name, each in self.subscribed.items():
+            on = each.on._replace(handler=overridden(each.on.handler, self._overridden))
+            found.add_event(name, replace(each, on=on))
         return found
 
     def living(self) -> AbstractAsyncContextManager[object]:
-        """Its lifespan, once."""
+        """A new context manager of the service's lifespan."""
         if self.lifespan is None:
             return nullcontext()
         begin: Callable[..., AbstractAsyncContextManager[object]] = self.lifespan
         return begin(self) if signature(begin).parameters else begin()
 
     async def serve(self) -> None:
-        """Serve the sidecar until cancelled: over its link, or where it has none at $PORT over HTTP. When it is cancelled it takes
-        nothing more, finishes what it has, at most 25 s, and returns.
+        """Serve the sidecar until cancelled: over its link, or over HTTP at $PORT if it offers none. On cancellation
+        the service takes no more messages, waits up to 25 s for running handlers, and returns.
 
         Raises:
-            MeshError: there is no sidecar within MESHQ_HEALTH_TIMEOUT; a subscription is refused.
+            MeshError: there is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is refused.
         """
         from meshq.sdk.serving import Serving
 
         await Serving(self).run()
 
     def serving(self, app: object = None) -> AbstractAsyncContextManager[None]:
-        """Serve while the body runs, on the same event loop. It is a lifespan for a FastAPI or Starlette `app`, or a part of one. What no
-        handler takes the mesh asks at the app's port.
+        """Serve while the `async with` block runs, on the same event loop. Use it as the lifespan of a FastAPI or
+        Starlette `app`, or inside one. A request that no handler takes goes to the app's port.
 
         Example::
 
@@ -247,23 +248,24 @@ class Service(Router):
         return serving(self)
 
     async def subscribe(self, prefix: str = "") -> None:
-        """Make the subscriptions of the event handlers, for an app that is asked at its port: `prefix` is where `asgi()` or `wsgi()` is
-        mounted. `serve` and `serving` do this by themselves. Where the mesh cannot take one now, it is tried again.
+        """Make the subscriptions of the event handlers, for an app that gets its messages at its port. `prefix` is
+        where `asgi()` or `wsgi()` is mounted. `serve` and `serving` subscribe by themselves. Transient errors of the
+        mesh are retried.
 
         Raises:
-            MeshError: there is no sidecar within MESHQ_HEALTH_TIMEOUT; one is refused.
+            MeshError: there is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is refused.
         """
         await subscribe(self.mesh, prefix, self.subscriptions(prefix))
 
     def run(self) -> None:
-        """`serve` until SIGTERM or SIGINT, on an event loop of its own: what a program's main module calls."""
+        """Run `serve` on a new event loop until SIGTERM or SIGINT. Call this from the program's main module."""
         from meshq.sdk.serving import run
 
         run(self)
 
     def asgi(self) -> "Asgi":
-        """An ASGI application of these handlers: for an ASGI server, where its lifespan makes the subscriptions, or to mount in FastAPI
-        or Starlette, whose lifespan calls `subscribe(prefix)`.
+        """An ASGI application of these handlers. Under an ASGI server its lifespan makes the subscriptions. If it is
+        mounted in FastAPI or Starlette, that app's lifespan must call `subscribe(prefix)`.
 
         Example:
             >>> Service("orders").asgi()
@@ -274,8 +276,8 @@ class Service(Router):
         return Asgi(self)
 
     def wsgi(self) -> "Wsgi":
-        """A WSGI application of these handlers, to mount in Flask or Django. Subscriptions are made when the first request comes, or by
-        its `subscribe(prefix)`.
+        """A WSGI application of these handlers, to mount in Flask or Django. Subscriptions are made when the first
+        request comes, or by its `subscribe(prefix)`.
 
         Example:
             >>> Service("orders").wsgi()
@@ -286,7 +288,7 @@ class Service(Router):
         return Wsgi(self)
 
     def openapi(self) -> dict[str, Any]:
-        """OpenAPI 3.1 of the routes; the service answers `GET /openapi.json` with it, unless a route takes that.
+        """The OpenAPI 3.1 document of the routes. Served at `GET /openapi.json`, unless a route has that path.
 
         Raises:
             TypeError: a type of a handler has no schema.
@@ -295,17 +297,17 @@ class Service(Router):
             >>> Service("orders", version="2.3.0").openapi()["info"]
             {'title': 'orders', 'version': '2.3.0'}
         """
-        from meshq.sdk.contracts.openapi import openapi
+        from meshq.sdk.contracts import openapi
 
         return openapi(self.name, self.version, self.routes)
 
     def asyncapi(self) -> dict[str, Any]:
-        """AsyncAPI 3.0 of the routes as queues, and of the events; the service answers `GET /asyncapi.json` with it, unless a route takes
-        that.
+        """The AsyncAPI 3.0 document of the routes (as queues) and the events. Served at `GET /asyncapi.json`, unless a
+        route has that path.
 
         Raises:
             TypeError: a type of a handler has no schema.
         """
-        from meshq.sdk.contracts.asyncapi import asyncapi
+        from meshq.sdk.contracts import asyncapi
 
         return asyncapi(self.name, self.version, self.routes, self.subscribed)

@@ -1,12 +1,11 @@
-"""Serving a sidecar: over its link, or where it has none over HTTP at $PORT; subscriptions; and an end that loses
-nothing.
+"""Serves a sidecar, over its link or else over HTTP at $PORT, and shuts down without losing messages.
 
-The link is the service's own. What the handlers call goes over the connections of `Service.mesh`, which anybody may
-use, copy by a fork and close: nothing is handled there.
+The service has a link of its own. The handlers' calls use the connections of `Service.mesh`. No messages arrive on
+those, so the app may use, fork and close them freely.
 
-The end: goodbye is said, so that the sidecar gives nothing more (what it gave in that moment is given back, burning no
-attempt); the handlers that run finish, and may still call others; then the connection closes. A handler whose link
-broke is cancelled, because its message is given to somebody else.
+At shutdown the service says goodbye, so the sidecar sends nothing more; messages on their way go back without using up
+an attempt. Running handlers finish, and may still make calls. Then the connection closes. If the link breaks, its
+handlers are cancelled, because their messages will be delivered again.
 """
 
 import asyncio
@@ -20,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from meshq.core.errors import Code
@@ -29,66 +28,51 @@ from meshq.link.connection import LinkExchange
 from meshq.sdk.bodies import MAX_BODY
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.problem import CallError, mesh_error
-from meshq.sdk.subscribing import subscribe
+from meshq.sdk.served import ServedService, subscribe
 from meshq.sdk.transport.link import LinkWay
 from meshq.sdk.transport.loop_thread import end_tasks
-from meshq.sdk.transport.ways import SidecarConnection
-
-if TYPE_CHECKING:
-    from meshq.sdk.served import ServedService
+from meshq.sdk.transport.ways import SidecarAddress, SidecarConnection
 
 logger = logging.getLogger(__name__)
 
 THREADS = 256
-"""Most handlers that run in threads at once; how many really do MESHQ_APP_CONCURRENCY says. asyncio's own number, a few more than there
-are CPUs, would make messages wait here that another instance could handle."""
+"""The most handlers that run in threads at once; MESHQ_APP_CONCURRENCY sets the real limit. With asyncio's default, a
+few more than the CPUs, messages would wait here although another instance could handle them."""
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 THREAD_ENDS = 3.0
-"""Seconds for a thread that still works when all else has ended."""
+"""Seconds to wait for a handler's thread after everything else has ended."""
 DRAIN = 25.0
-"""Seconds for the handlers that run when it ends: MESHQ_DRAIN_TIMEOUT's default, below a pod's grace period."""
+"""Seconds for running handlers when the service ends: MESHQ_DRAIN_TIMEOUT's default, below a pod's grace period."""
 
 
 class _Served(Mesh):
-    """The same sidecar as that of `mesh`, over a link on which it is answered. `port`: the app's port has what no
-    handler takes."""
+    """A second connection to the sidecar of `mesh`. `new_link` makes the link over which the service gets its
+    messages."""
 
-    def __init__(
-        self, mesh: Mesh, handle: Callable[[LinkExchange], None], on_lost: Callable[[], None], *, port: bool
-    ) -> None:
+    def __init__(self, mesh: Mesh, new_link: Callable[[SidecarAddress], LinkWay]) -> None:
         reach = mesh.reach
         super().__init__(reach.url, token=reach.token, link=mesh.wants_link, health_timeout=reach.health_timeout)
-        self._handle = handle
-        self._on_lost = on_lost
-        self._port = port
+        self._new_link = new_link
 
-    @property
-    def is_linked(self) -> bool:
-        return isinstance(self.transport.way, LinkWay)
-
-    def leave(self) -> None:
-        """Take nothing more; what is open goes on."""
-        if isinstance(way := self.transport.way, LinkWay):
-            way.leave()
-
-    def _new_link(self) -> SidecarConnection:
-        return LinkWay(self.reach, self._handle, self._on_lost, port=self._port)
+    def _new_way(self, link: bool) -> SidecarConnection:
+        return self._new_link(self.reach) if link else super()._new_way(link)
 
 
 class Serving:
-    """One service, from its first message to its last. `inside`: of another app, whose port has what no handler takes."""
+    """One service, from its first message to its last. `inside`: it runs in another app, whose port gets unhandled
+    requests."""
 
-    def __init__(self, service: "ServedService", *, inside: bool = False) -> None:
+    def __init__(self, service: ServedService, *, inside: bool = False) -> None:
         self._service = service
         self._running: set[asyncio.Task[None]] = set()
         self._lost = asyncio.Event()
         self._ready = asyncio.Event()
         self._server: Any = None
         self._context = copy_context()
-        self._sidecar = _Served(service.mesh, self._take, self._lost.set, port=inside)
+        self._sidecar = _Served(service.mesh, partial(LinkWay, handle=self._take, on_end=self._lost.set, port=inside))
 
     async def run(self) -> None:
-        """Until cancelled; then, after what `Service.serve` says, returns. Raises CallError."""
+        """Serve until cancelled, then end as `Service.serve` describes. Raises CallError."""
         service = self._service
         async with service.mesh, service.living(), self._sidecar:  # the lifespan may still call, to the very end
             try:
@@ -116,7 +100,7 @@ class Serving:
             if not known:
                 logger.info("%s %s is served by %s", service.name, service.version, sidecar.url)
             known = True
-            if not sidecar.is_linked:
+            if not isinstance(sidecar.transport.way, LinkWay):
                 await self._listen()
             if not self._ready.is_set():
                 self._ready.set()
@@ -125,7 +109,7 @@ class Serving:
             logger.info("the link to the sidecar was lost and is being opened again")
 
     async def _compare(self) -> None:
-        """Whether the sidecar is that of this service."""
+        """Warn if the sidecar has another name or version than the service."""
         service, said = self._service, dict[str, Any]()
         with suppress(CallError):
             said = await self._sidecar.self()
@@ -152,7 +136,7 @@ class Serving:
         await self._server.listen("127.0.0.1", int(port))
 
     def _take(self, exchange: LinkExchange) -> None:
-        # Not in the context of whoever happened to open the link: that may have been a handler.
+        # Not in the context of the task that opened the link, which may have been a handler.
         task = asyncio.get_running_loop().create_task(self._handle(exchange), context=self._context.copy())
         self._running.add(task)
         task.add_done_callback(self._running.discard)
@@ -170,7 +154,8 @@ class Serving:
             exchange.respond(response)
 
     async def _finish(self) -> None:
-        self._sidecar.leave()
+        if isinstance(way := self._sidecar.transport.way, LinkWay):
+            way.leave()
         if self._server is not None:
             await self._server.close(DRAIN)
         if self._running:
@@ -180,7 +165,7 @@ class Serving:
 
 
 @asynccontextmanager
-async def serving(service: "ServedService") -> AsyncIterator[None]:
+async def serving(service: ServedService) -> AsyncIterator[None]:
     served = Serving(service, inside=True)
     task = asyncio.get_running_loop().create_task(served.run(), name=f"serve {service.name}")
     task.add_done_callback(partial(_say_failure, service.name))
@@ -199,12 +184,12 @@ async def serving(service: "ServedService") -> AsyncIterator[None]:
 
 
 def _say_failure(name: str, task: "asyncio.Task[None]") -> None:
-    """At once: the body may go on for long."""
+    """Log the failure at once, because the body of `serving` may run for a long time."""
     if not task.cancelled() and (error := task.exception()) is not None:
         logger.error("%s is not served any more: %s", name, error)
 
 
-def run(service: "ServedService") -> None:
+def run(service: ServedService) -> None:
     logging.basicConfig(format="%(levelname)s %(name)s: %(message)s", level=logging.INFO)
     with asyncio.Runner(loop_factory=_new_loop) as runner:
         try:
@@ -213,7 +198,7 @@ def run(service: "ServedService") -> None:
             sys.exit(f"{service.name} is not served: {error.detail}")
 
 
-async def _until_told(service: "ServedService") -> None:
+async def _until_told(service: ServedService) -> None:
     loop = asyncio.get_running_loop()
     task = loop.create_task(service.serve(), name=f"serve {service.name}")
 
@@ -223,7 +208,7 @@ async def _until_told(service: "ServedService") -> None:
             loop.remove_signal_handler(number)
             signal.signal(number, signal.SIG_DFL)
 
-    if threading.current_thread() is threading.main_thread():  # no other can be told; there the process ends the thread
+    if threading.current_thread() is threading.main_thread():  # no other thread gets signals; it ends with the process
         for number in _SIGNALS:
             loop.add_signal_handler(number, stop)
         _caught.add(loop)
@@ -247,7 +232,7 @@ def _let_signals() -> None:
 
 
 def _release_signals() -> None:
-    """In a forked process: what arrives here would wake the parent's event loop, and end the service instead of the child."""
+    """In a forked process: otherwise a signal to the child would wake the parent's event loop and end the service."""
     if _caught:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -255,13 +240,12 @@ def _release_signals() -> None:
         _let_signals()
 
 
-# Held until the child has handlers of its own: it may be ended as soon as it is there.
+# Signals are blocked until the child has its own handlers, because it may be terminated right after the fork.
 os.register_at_fork(before=_hold_signals, after_in_parent=_let_signals, after_in_child=_release_signals)
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """uvloop's where that is installed (`pip install uvloop`), else asyncio's own; with room for handlers that are not
-    async."""
+    """A uvloop loop if uvloop is installed, else an asyncio loop, with threads for handlers that are not async."""
     try:
         import uvloop
     except ImportError:
@@ -273,7 +257,8 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 class _HandlerThreads(ThreadPoolExecutor):
-    """Of handlers that are not async. Nobody can cancel one, and Python would wait for its thread for ever: the program ends without it."""
+    """Threads for handlers that are not async. Python would wait for ever for one that hangs, so the program ends
+    without it."""
 
     def __init__(self) -> None:
         super().__init__(THREADS, "meshq-handler")

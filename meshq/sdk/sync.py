@@ -1,4 +1,4 @@
-"""The mesh without asyncio: the same calls, which block. Behind it runs an event loop in another thread."""
+"""The mesh without asyncio: the same calls, but blocking. An event loop in another thread runs them."""
 
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -18,17 +18,8 @@ T = TypeVar("T")
 M_co = TypeVar("M_co", covariant=True)
 
 
-class Runs(Protocol):
-    """An event loop on which what blocks is done: a LoopThread."""
-
-    @property
-    def running(self) -> bool: ...
-    def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T: ...
-    def stop(self) -> None: ...
-
-
 class Blocking(Protocol[M_co]):
-    """A class for code that blocks, around one that is async."""
+    """A blocking wrapper around an async class."""
 
     @property
     def mesh(self) -> M_co: ...
@@ -39,7 +30,7 @@ class Blocking(Protocol[M_co]):
 def blocks(
     method: Callable[Concatenate[M_co, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Blocking[M_co], P], T]:
-    """The same method for code that blocks."""
+    """A blocking version of `method`."""
 
     @wraps(method)
     def blocking(own: Blocking[M_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -84,8 +75,8 @@ def _with_ticket(
 
 
 class SyncMesh:
-    """`Mesh` for code that blocks: Flask, Django, Celery, scripts, handlers that are not async. Safe to share between threads; after a
-    fork it begins anew.
+    """`Mesh` for blocking code: Flask, Django, Celery, scripts, handlers that are not async. Safe to share between
+    threads; a forked process gets its own thread and connections.
 
     Arguments and methods are those of `Mesh`.
 
@@ -104,16 +95,16 @@ class SyncMesh:
         health_timeout: Seconds | None = None,
     ) -> None:
         self.mesh = Mesh(url, token=token, link=link, health_timeout=health_timeout)
-        self._loop: Runs = LoopThread()
+        self._loop = LoopThread()
 
     @classmethod
-    def over(cls, mesh: Mesh, loop: Runs) -> Self:
-        """One that uses another's connections, on their event loop. For Context and meshq.testing."""
+    def over(cls, mesh: Mesh, loop: LoopThread) -> Self:
+        """A SyncMesh that uses the connections of `mesh`, on their event loop. For Context and meshq.testing."""
         found = cls.__new__(cls)
         found.mesh, found._loop = mesh, loop
         return found
 
-    def borrow(self, loop: Runs) -> Callable[[], None]:
+    def borrow(self, loop: LoopThread) -> Callable[[], None]:
         """Run on this event loop, until the function that is returned is called. For meshq.testing."""
         before, self._loop = self._loop, loop
 
@@ -124,7 +115,7 @@ class SyncMesh:
 
     @property
     def url(self) -> str:
-        """Of the sidecar."""
+        """The sidecar's URL."""
         return self.mesh.url
 
     def __enter__(self) -> Self:
@@ -136,7 +127,7 @@ class SyncMesh:
     ready = blocks(Mesh.ready)
 
     def close(self) -> None:
-        """Close the connections and end the thread, unless they are the service's. A later call begins anew."""
+        """Close the connections and end the thread, unless they are the service's. A later call reconnects."""
         if self._loop.running:
             self._run(self.mesh.close)
             self._loop.stop()

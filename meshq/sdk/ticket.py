@@ -11,20 +11,20 @@ from meshq.sdk.reply import Body, as_answer
 from meshq.sdk.times import Seconds, seconds
 
 FIRST_LOOK, LONGEST_LOOK = 0.02, 1.0
-"""Seconds between two looks; each pause half as long again as the last."""
+"""Seconds between polls; each pause is 1.5 times the previous one."""
 REQUEST_STATUS = b"meshq-request-status"
-"""`pending`, `done` or `failed`; not there where the sidecar knows of no such request."""
+"""`pending`, `done` or `failed`; absent if the sidecar does not know the request."""
 
 
 class SidecarApi(Protocol):
-    """What a ticket uses of `Mesh`."""
+    """The parts of `Mesh` that a ticket uses."""
 
     async def ask(self, method: str, path: str, body: Any = None) -> Any: ...
     async def look(self, path: str) -> HttpResponse: ...
 
 
 class Ticket(Generic[Body]):
-    """A durable call, by its id, whose result is a Body. Made by `Mesh.send` and `Mesh.ticket`.
+    """A handle on a durable call whose result is a Body. Made by `Mesh.send` and `Mesh.ticket`.
 
     Example::
 
@@ -34,7 +34,7 @@ class Ticket(Generic[Body]):
 
     def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any) -> None:
         self.id = id
-        """128 random bits, in hex. Only this service can ask for it."""
+        """The call's id, in hex. Only this service can ask for the result."""
         self._path = f"/v1/requests/{quote(id, safe='')}"
         self._mesh = mesh
         self._returns = returns
@@ -43,23 +43,22 @@ class Ticket(Generic[Body]):
         return f"<Ticket {self.id}>"
 
     async def done(self) -> bool:
-        """Whether there is a result, or a reason why there will be none. Raises CallError where the sidecar knows
-        neither."""
+        """Whether the call has succeeded or failed for good. Raises CallError if the sidecar cannot tell."""
         return not _is_pending(await self._look())
 
     async def result(self, timeout: Seconds | None = None) -> Body:
-        """Wait for it.
+        """Wait for the result.
 
         Args:
-            timeout: None: for ever.
+            timeout: how long to wait; None: for ever.
 
         Returns:
-            The answer's body. It can be asked for again, for an hour.
+            The answer's body. The mesh keeps it for an hour.
 
         Raises:
-            AppError: it is dead: the app's last answer.
-            MeshError: it is dead, and the mesh says why; or its result is not kept any more (status 410).
-            TimeoutError: it is not there yet; the call goes on.
+            AppError: the call is a dead letter; the error is the app's last answer.
+            MeshError: the mesh gave the call up, or no longer keeps its result (status 410).
+            TimeoutError: there is no result yet; the call goes on.
         """
         try:
             async with asyncio.timeout(None if timeout is None else seconds(timeout)) as limit:
@@ -73,7 +72,8 @@ class Ticket(Generic[Body]):
         return cast(Body, as_answer(response, self._returns, "the result"))
 
     async def cancel(self) -> bool:
-        """Whether it is cancelled: it had not started, and never will. Raises CallError where that cannot be said."""
+        """Cancel the call. Returns True if it had not started, and so never will. Raises CallError if the sidecar
+        cannot tell."""
         try:
             await self._mesh.ask("DELETE", self._path)
         except CallError as error:
@@ -107,7 +107,8 @@ def _is_pending(response: HttpResponse) -> bool:
 
 
 def _passes(error: CallError) -> bool:
-    """The sidecar was restarted just then, or what it asks is away; one that stays away is not waited for for ever."""
+    """Whether the error is transient: the sidecar has just restarted, or its store is away. An absent sidecar is
+    not."""
     return error.by_mesh and (error.code == Code.BAD_GATEWAY or error.retry_after is not None)
 
 

@@ -1,14 +1,14 @@
-"""Times as apps have them: a number of seconds or a timedelta, a Unix time or a datetime."""
+"""Times as apps give them: a number of seconds or a timedelta, a Unix time or a datetime."""
 
 from datetime import datetime, timedelta
 
 Seconds = float | timedelta
-"""How long."""
+"""A duration."""
 Moment = float | datetime
-"""When: Unix seconds, or a datetime that knows its time zone."""
+"""A point in time: Unix seconds, or a timezone-aware datetime."""
 
 LONG_AGO = 10**9
-"""In 2001. Whoever gives a smaller number means seconds from now."""
+"""A Unix time in 2001. A smaller number was surely meant as seconds from now, and is refused."""
 
 
 def seconds(given: Seconds) -> float:

@@ -1,6 +1,7 @@
-"""Traces of an app that uses OpenTelemetry: what a handler does belongs to the caller's trace, and what is called to the current span.
+"""Traces of an app that uses OpenTelemetry: a handler's work belongs to the caller's trace, and a call to the current
+span.
 
-An app that does not use it pays for a look whether it is loaded.
+Other apps pay only for the check whether OpenTelemetry is loaded.
 """
 
 import sys
@@ -18,7 +19,7 @@ def is_used() -> bool:
 
 
 def current_span() -> Headers:
-    """`traceparent`, `tracestate` and `baggage` of the span that is current here; nothing where there is none."""
+    """`traceparent`, `tracestate` and `baggage` of the current span; [] without one."""
     if not is_used() or not sys.modules[_API].get_current_span().get_span_context().is_valid:
         return []
     carrier: dict[str, str] = {}

@@ -13,7 +13,7 @@ class VersionView:
 
     version: str
     topic: str | None
-    """None where it takes no messages."""
+    """None if this version takes no messages."""
     instances: int
     ready: int
     states: tuple[tuple[str, int], ...]
@@ -33,9 +33,9 @@ class ServiceView:
     name: str
     versions: tuple[VersionView, ...]
     index: int
-    """Of the picture it was read from; it grows."""
+    """The revision of the sidecar's picture of the mesh."""
     stale: bool
-    """The registry is away, and this is what was last known."""
+    """The registry is away, and this is the last known state."""
 
     @property
     def ready(self) -> int:

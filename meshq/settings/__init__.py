@@ -5,6 +5,7 @@ names: `MESHQ_APP_PORT` is `appPort` in YAML. The environment wins over the file
 
 import secrets
 import socket
+from base64 import b32encode
 from dataclasses import replace
 
 from meshq.core import names
@@ -32,6 +33,5 @@ def with_instance(settings: Settings) -> Settings:
     settings = replace(settings, workload=workload)
     if settings.instance:
         return settings
-    alphabet = "abcdefghijklmnopqrstuvwxyz234567"
-    random = "".join(secrets.choice(alphabet) for _ in range(6))
+    random = b32encode(secrets.token_bytes(5)).decode()
     return replace(settings, instance=names.instance_id(socket.gethostname(), random))

@@ -1,4 +1,4 @@
-"""How each setting is written, and which values are valid."""
+"""How each setting is written, which values are valid, and how the environment and the settings file are read."""
 
 import math
 import os
@@ -6,11 +6,12 @@ import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from meshq.core import names
+from meshq.core.maps import read_each
 from meshq.core.names import Version, parse_event
-from meshq.core.policy_fields import parse_retry
+from meshq.core.policy_parsing import parse_retry
 from meshq.core.selectors import Address, parse_address
 from meshq.core.sinks import parse_sinks, parse_workers
 from meshq.core.subscription_parsing import parse_list
@@ -35,7 +36,7 @@ class SettingRule(NamedTuple):
     kind: str
     """For docs/settings.md."""
     read: Callable[[Any], Any]
-    """Makes the value from a text, or from what YAML read. The ValueError says what to give."""
+    """Parses a string, or a value from YAML. Raises ValueError, which says what to give instead."""
 
 
 def _text(value: Any) -> str:
@@ -123,22 +124,13 @@ def _url(schemes: tuple[str, ...], example: str) -> SettingRule:
 
 
 def _list(parse: Callable[[str], Item], example: str) -> Callable[[Any], tuple[Item, ...]]:
-    """Reads text with commas, or a list in YAML. The error names every wrong item."""
+    """Reads comma-separated text, or a YAML list. The error names every wrong item."""
 
     def read(value: Any) -> tuple[Item, ...]:
         items = value.split(",") if isinstance(value, str) else [value] if isinstance(value, int) else value
         if not isinstance(items, list | tuple):
             raise ValueError(f"give {example}")  # noqa: TRY004 - as for wrong text
-        found, faults = [], []
-        for item in map(str, items):
-            try:
-                if item.strip():
-                    found.append(parse(item.strip()))
-            except ValueError as error:
-                faults.append(str(error))
-        if faults:
-            raise ValueError("; ".join(faults))
-        return tuple(found)
+        return read_each((text for item in items if (text := str(item).strip())), parse)
 
     return read
 
@@ -148,7 +140,7 @@ def _majors(value: Any) -> tuple[int, ...]:
 
 
 def _address(text: str) -> Address:
-    """Also `orders@>=2, <3`, as people write it in a list."""
+    """Also accepts a space after a comma, as in `orders@>=2, <3`."""
     return parse_address(re.sub(r",\s+", ",", text.strip()))
 
 
@@ -180,7 +172,7 @@ def _intercepts(value: Any) -> dict[int, Address]:
 
 
 def _host(text: str) -> str:
-    """In lower case and without brackets, as the hosts of URLs are compared with it."""
+    """Lower-cased and without brackets, because it is compared with the hosts of URLs."""
     v6 = r"[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*"
     if not re.fullmatch(rf"([A-Za-z0-9._-]{{1,255}}|{v6}|\[{v6}\])(:\d{{1,5}})?", text, re.ASCII):
         raise ValueError(f"{text[:40]!r} is not a host such as example.com or api.example.com:8080")
@@ -190,7 +182,7 @@ def _host(text: str) -> str:
 _PORT = _number(1, 65535)
 _PORT_OR_ANY = SettingRule("port", _number(0, 65535))
 _PATH = SettingRule("path", lambda value: Path(_text(value)))
-_PRINTABLE = _matching(r"[!-~]*", "printable ASCII without spaces")
+_FLAG = SettingRule("`0` or `1`", _flag)
 
 RULES = {
     "service": SettingRule("text", lambda value: names.check_service(_text(value))),
@@ -212,12 +204,12 @@ RULES = {
     "passthrough": SettingRule("list", _list(_host, "hosts such as example.com,api.example.com:8080")),
     "origins": _one_of("any", "local"),
     "domain": _matching(r"[a-z]([a-z0-9-]{0,30}[a-z0-9])?", "one label of lower-case letters, digits and hyphens"),
-    "dns_capture": SettingRule("`0` or `1`", _flag),
+    "dns_capture": _FLAG,
     "subscribe": SettingRule("list of subscriptions", parse_list),
     "publish": SettingRule("list of events and exchanges", parse_sinks),
     "call": SettingRule("list of services and queues", parse_workers),
-    "ordered": SettingRule("`0` or `1`", _flag),
-    "durable": SettingRule("`0` or `1`", _flag),
+    "ordered": _FLAG,
+    "durable": _FLAG,
     "max_body": _size(most="15 MiB"),
     "max_header": _size(most="120 KiB"),
     "max_memory": _size(least="16 MiB"),
@@ -234,8 +226,8 @@ RULES = {
     "spool_limit": _size(),
     "drain_timeout": _duration(),
     "api_token": SettingRule("text", _text),
-    "app_token": _PRINTABLE,
-    "access_log": SettingRule("`0` or `1`", _flag),
+    "app_token": _matching(r"[!-~]*", "printable ASCII without spaces"),
+    "access_log": _FLAG,
     "log_level": _one_of("debug", "info", "warning", "error"),
     "log_format": _one_of("json", "text"),
 }
@@ -301,14 +293,14 @@ _STAND_IN: dict[str, Any] = {
     "broker_url": "embedded:",
     "registry_url": "embedded:",
 }
-"""Takes the place of missing and wrong settings, so that faults between the others are found too."""
+"""Placeholders for required settings that are missing or wrong, so that conflicts among the others are found too."""
 
 
 def read_values(given: Mapping[str, Any], faults: list[SettingFault], from_file: bool = False) -> dict[str, Any]:
     """Field of Settings -> its value. Missing and wrong settings are left out."""
     found = {}
     for name, value in given.items():
-        if value is None or value == "":  # a manifest says "not set" in this way
+        if value is None or value == "":  # manifests write "not set" this way
             continue
         try:
             found[name] = RULES[name].read(value)
@@ -331,7 +323,7 @@ def _camel(name: str) -> str:
 
 
 def _together(settings: Settings) -> list[SettingFault]:
-    """Faults between settings that are valid alone."""
+    """Conflicts between settings that are each valid."""
     faults = []
     if settings.tls_key is not None and settings.tls_cert is None:
         faults.append(SettingFault("MESHQ_TLS_KEY", "needs MESHQ_TLS_CERT: a client certificate is both"))
@@ -400,3 +392,28 @@ def _mistyped(variable: str) -> list[SettingFault]:
 
     close = get_close_matches(variable, _ENVIRONMENT, n=1, cutoff=0.8)
     return [SettingFault(variable, f"no such setting; did you mean {close[0]}?")] if close else []
+
+
+def renewed(environment: Mapping[str, str], variable: str, setting: str) -> Callable[[], str] | None:
+    """Follows the password in the URL `setting` of the file that MESHQ_CONFIG names: Kubernetes rewrites that file when
+    a Secret changes. The result gives the password for the next connection. None if there is no file, or `variable`
+    overrides it: then the password cannot change."""
+    file = environment.get("MESHQ_CONFIG")
+    if not file or environment.get(variable):
+        return None
+    known = ""
+
+    def now() -> str:
+        nonlocal known
+        # The file may be missing for a moment while it is replaced.
+        known = _password(str(read_yaml(Path(file), []).get(setting, ""))) or known
+        return known
+
+    return now
+
+
+def _password(url: str) -> str:
+    try:
+        return unquote(urlsplit(url).netloc.rpartition("@")[0].partition(":")[2])
+    except ValueError:
+        return ""

@@ -15,7 +15,7 @@ class ServerSettings:
     mesh: str = "default"
     domain: str = "mesh"
     api_token: str = ""
-    """Operators must show this token."""
+    """The token that operators must send."""
     log_level: str = "info"
     log_format: str = ""
 
@@ -23,7 +23,7 @@ class ServerSettings:
 def read(environment: Mapping[str, str], also: list[SettingFault]) -> ServerSettings:
     """Raises BadSettings with `also` and every fault that can be found without a server."""
     faults: list[SettingFault] = []
-    urls = {"broker_url": environment.get("MESHQ_BROKER_URL"), "registry_url": environment.get("MESHQ_REGISTRY_URL")}
+    urls = variables(environment, "broker_url", "registry_url")
     found = read_values(urls, faults)
     for name, url in urls.items():
         if not url:
@@ -32,18 +32,16 @@ def read(environment: Mapping[str, str], also: list[SettingFault]) -> ServerSett
             why = "embedded: exists only inside one process; `meshq dev` has its own control API"
             faults.append(SettingFault(f"MESHQ_{name.upper()}", why))
     faults += unreadable(tls_files(environment))
-    more = {
-        "mesh": environment.get("MESHQ_MESH"),
-        "domain": environment.get("MESHQ_DOMAIN"),
-        "api_token": environment.get("MESHQ_API_TOKEN"),
-        "log_level": environment.get("MESHQ_LOG_LEVEL"),
-        "log_format": environment.get("MESHQ_LOG_FORMAT"),
-    }
-    found |= read_values(more, faults)
+    found |= read_values(variables(environment, "mesh", "domain", "api_token", "log_level", "log_format"), faults)
     faults += also
     if faults:
         raise BadSettings(faults)
     return ServerSettings(**found)
+
+
+def variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:
+    """Field of Settings -> the text of its variable."""
+    return {name: environment.get(f"MESHQ_{name.upper()}") for name in names}
 
 
 def tls_files(environment: Mapping[str, str]) -> tuple[Path | None, Path | None, Path | None]:

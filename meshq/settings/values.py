@@ -13,22 +13,25 @@ from meshq.core.sinks import Sink, Worker
 from meshq.core.subscriptions import Subscription
 
 USUAL_DNS_PORT = 3602
-"""Unless it is set."""
+"""The default of MESHQ_DNS_PORT."""
 
 
 class SettingFault(NamedTuple):
-    """One thing wrong with the settings."""
+    """A fault in a variable, an option or a file: where it is, and what to do."""
 
-    name: str
+    place: str
+    """`MESHQ_PORT`, `--port`, `apps[0] (orders).port`; "" if the message says it, or for a file as a whole."""
     message: str
+    line: int | None = None
 
     def __str__(self) -> str:
-        return f"{self.name}: {self.message}"
+        where = f"line {self.line}: " if self.line is not None else ""
+        return f"{where}{self.place}: {self.message}" if self.place else f"{where}{self.message}"
 
 
 @contextmanager
 def noting(faults: list[SettingFault], name: str) -> Iterator[None]:
-    """A ValueError or OSError becomes a fault of this setting."""
+    """Appends a ValueError or OSError to `faults`, as a fault of the setting `name`."""
     try:
         yield
     except (ValueError, OSError) as error:
@@ -36,7 +39,7 @@ def noting(faults: list[SettingFault], name: str) -> Iterator[None]:
 
 
 class BadSettings(Exception):
-    """Everything that is wrong, at once."""
+    """Reports all faults of the settings at once."""
 
     def __init__(self, faults: list[SettingFault]) -> None:
         super().__init__("; ".join(map(str, faults)))
@@ -52,7 +55,7 @@ class Settings:
     service: str
     """The name of the service: a DNS label such as `orders`."""
     service_version: Version
-    """The app's version, by SemVer. Its major says which queues the sidecar consumes."""
+    """The app's version, by SemVer. Its major version decides which queues the sidecar consumes."""
     broker_url: str
     """`amqp[s]://user:password@host1,host2,host3/vhost`. Name every node of the cluster."""
     registry_url: str
@@ -103,13 +106,13 @@ class Settings:
     """Events of the app that go as plain messages to an existing exchange or queue, and not to the mesh: a list in YAML, or the same as JSON, of
     `{event: orders.placed, to: {exchange: shop}}`."""
     call: tuple[Worker, ...] = ()
-    """Services that are plain AMQP clients still, and answer to `reply_to`: a list in YAML, or the same as JSON, of
+    """Services that are still plain AMQP clients and answer to `reply_to`: a list in YAML, or the same as JSON, of
     `{service: thumbnails, to: {queue: thumbnails}}`."""
     ordered: bool = False
     """Whether the service takes messages with `Meshq-Key`. It then has eight more queues, each with one consumer at a time."""
     durable: bool = True
-    """Whether the service takes and makes durable calls, and subscribes to events. With `0` it has one queue for waited calls and one of
-    each instance for answers, instead of five."""
+    """Whether the service takes and makes durable calls, and subscribes to events. With `0` it has one queue for waited
+    calls and one per instance for answers, instead of five."""
     max_body: int = 4 * 2**20
     """The largest body of a request or an answer. A broker with a smaller `max_message_size` lowers it."""
     max_header: int = 64 * 2**10
@@ -123,14 +126,17 @@ class Settings:
     instance: str = ""
     """The id of this instance. Set it only if the platform has a better one than host name and six random characters."""
     workload: str = ""
-    """The Deployment that runs this instance: majors of one Deployment replace each other. Without it the pod's name says it."""
+    """The Deployment that runs this instance: majors of one Deployment replace each other. By default it is derived
+    from the pod's name."""
     wait_for: tuple[Address, ...] = ()
     """Services without which the app cannot begin: the sidecar is not ready before each has a ready instance. Two that wait for each
     other wait for ever."""
     log_events: tuple[EventAddress, ...] = ()
-    """Events that the broker logs, so that subscriptions can replay them: of each the last 7 days, at most 1 GiB."""
+    """Events that the broker logs, so that subscriptions can replay them: the last 7 days of each event, at most 1
+    GiB."""
     tls_ca: Path | None = None
-    """The certificate authorities for `amqps` and `rediss`. Without it the system's. The three files are read again when they change."""
+    """The certificate authorities for `amqps` and `rediss`. By default the system's. The three files are read again
+    when they change."""
     tls_cert: Path | None = None
     """The client's certificate for broker and registry."""
     tls_key: Path | None = None
@@ -151,11 +157,12 @@ class Settings:
     """A token that the app receives in `Meshq-App-Token` with every request, so that it can tell its sidecar from others. Set it for an
     app on the SDK too, which then refuses `Meshq-*` fields without it."""
     log_level: str = "info"
-    """The least important messages that the log shows."""
+    """The lowest level that is logged."""
     log_format: str = ""
-    """How the log is written. Without it `text` on a terminal and `json` elsewhere."""
+    """The format of the log. By default `text` on a terminal and `json` elsewhere."""
     access_log: bool = False
-    """Whether the log has a line for each call and event of the app, and for each attempt at it: as JSON where the log is."""
+    """Whether the log has a line for each call and event of the app, and for each attempt. The lines are JSON if the
+    log is."""
 
     @property
     def majors(self) -> tuple[int, ...]:
@@ -164,5 +171,5 @@ class Settings:
 
     @property
     def majors_of_link(self) -> tuple[int, ...]:
-        """Those of an app that needs no port, once it has opened a link that takes messages."""
+        """The majors that the app serves, also without a port once it has opened a link that takes messages."""
         return tuple(sorted({self.service_version.major, *self.serves}))

@@ -1,8 +1,7 @@
-"""Reads YAML files that people write into pydantic models, and reports all faults at once, each with its place and its
-line. Imported only by programs with such a file, because pydantic takes long to load."""
+"""Loads hand-written YAML files into pydantic models, and reports all faults at once, each with its path and line. Only
+programs with such a file import this module, because pydantic is slow to load."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, get_args
@@ -14,27 +13,9 @@ from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 
+from meshq.settings.values import BadSettings, SettingFault
+
 Location = tuple[str | int, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class FileFault:
-    """A fault in the file: where it is, and what to do."""
-
-    place: str
-    """`apps[0] (orders).port`; "" for the file as a whole."""
-    message: str
-    line: int | None = None
-
-    def __str__(self) -> str:
-        where = f"line {self.line}: " if self.line is not None else ""
-        return f"{where}{self.place}: {self.message}" if self.place else f"{where}{self.message}"
-
-
-class BadFile(Exception):
-    def __init__(self, faults: list[FileFault]) -> None:
-        super().__init__("; ".join(map(str, faults)))
-        self.faults = faults
 
 
 class StrictModel(BaseModel):
@@ -53,20 +34,20 @@ def text(value: Any) -> Any:
 
 
 def read(path: Path, least: str) -> str:
-    """The text of the file. `least` is the smallest file that will do. Raises BadFile."""
+    """The text of the file. `least` is a minimal example, shown if the file is missing. Raises BadSettings."""
     try:
         return path.read_text("utf-8")
     except FileNotFoundError as error:
-        raise BadFile([FileFault("", f"there is no such file; the least that will do is\n\n{least}")]) from error
+        raise BadSettings([SettingFault("", f"there is no such file; the least that will do is\n\n{least}")]) from error
     except OSError as error:
-        raise BadFile([FileFault("", f"cannot be read: {error.strerror}")]) from error
+        raise BadSettings([SettingFault("", f"cannot be read: {error.strerror}")]) from error
     except UnicodeDecodeError as error:
-        raise BadFile([FileFault("", "is not UTF-8 text")]) from error
+        raise BadSettings([SettingFault("", "is not UTF-8 text")]) from error
 
 
 class Document:
-    """A YAML text with a map at its top, or the map itself; then faults have no lines. `keys` names some of the map's keys,
-    for somebody who wrote no map. Raises BadFile."""
+    """A YAML text with a map at its top, or an already parsed map, whose faults have no line numbers. `keys` names some
+    expected keys, for the error if the text holds no map. Raises BadSettings."""
 
     def __init__(self, given: str | Mapping[str, Any], keys: str = "") -> None:
         self._root = _parsed(given, keys) if isinstance(given, str) else given
@@ -75,8 +56,8 @@ class Document:
         """The plain value at this place; None if there is none."""
         return _plain(_at(self._root, location))
 
-    def fault(self, location: Location, message: str) -> FileFault:
-        return FileFault(self._place(location), message, self._line(location))
+    def fault(self, location: Location, message: str) -> SettingFault:
+        return SettingFault(self._place(location), message, self._line(location))
 
     def faults(
         self,
@@ -84,18 +65,19 @@ class Document:
         model: type[BaseModel],
         base: Location = (),
         shapes: Mapping[str, str] | None = None,
-    ) -> list[FileFault]:
-        """What `model` found wrong with the value at `base`. `shapes`: key -> what to give, for keys with a pattern."""
+    ) -> list[SettingFault]:
+        """The faults that `model` found in the value at `base`. `shapes`: key -> the message if its pattern does not
+        match."""
         # If a value fits no member of a union, pydantic reports it once for each member.
         first = {each["loc"]: each for each in reversed(error.errors())}
         for place, each in list(first.items()):
             if each["type"] == "too_short" and any(other[: len(place)] == place != other for other in first):
-                del first[place]  # the list has items, which are wrong
+                del first[place]  # the list is only "too short" because its items are wrong
         return [self._fault(each, model, base, shapes or {}) for each in first.values()]
 
     def _fault(
         self, error: ErrorDetails, model: type[BaseModel], base: Location, shapes: Mapping[str, str]
-    ) -> FileFault:
+    ) -> SettingFault:
         inside = tuple(part for part in error["loc"] if part != "[key]")
         location = (*base, *inside)
         key = str(location[-1]) if location else ""
@@ -149,11 +131,11 @@ def _parsed(text: str, keys: str) -> CommentedMap:
     except MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         problem = str(error.problem or "cannot be read").splitlines()[0]
-        raise BadFile([FileFault("", f"not YAML: {problem}", line)]) from error
+        raise BadSettings([SettingFault("", f"not YAML: {problem}", line)]) from error
     except YAMLError as error:
-        raise BadFile([FileFault("", f"not YAML: {str(error).splitlines()[0]}")]) from error
+        raise BadSettings([SettingFault("", f"not YAML: {str(error).splitlines()[0]}")]) from error
     if not isinstance(root, CommentedMap):
-        raise BadFile([FileFault("", f"the file must hold a map with {keys}")])
+        raise BadSettings([SettingFault("", f"the file must hold a map with {keys}")])
     return root
 
 
@@ -185,7 +167,7 @@ def _known(model: type[BaseModel]) -> list[str]:
 
 
 def _model_at(model: type[BaseModel], inside: Location) -> type[BaseModel]:
-    """The model of the map at this place of a `model`."""
+    """The model for the map at `inside`, within `model`."""
     for part in inside:
         for name, field in model.model_fields.items():
             if part == (field.alias or name):
@@ -202,7 +184,7 @@ def models_in(annotation: Any) -> Iterator[type[BaseModel]]:
 
 
 def _plain(node: Any) -> Any:
-    """Without the parser's own types, which remember comments and places."""
+    """Converts the parser's round-trip types, which remember comments and positions, to built-in types."""
     if isinstance(node, dict):
         return {key if isinstance(key, int) else str(key): _plain(node[key]) for key in node}
     if isinstance(node, list):

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from meshq.testing.loop_time import StandsStill as StandsStill
+    from meshq.testing.loop_time import run as run
     from meshq.testing.mesh import TestMesh as TestMesh
     from meshq.testing.messages import Dead as Dead
     from meshq.testing.messages import Message as Message
-    from meshq.testing.running import run as run
     from meshq.testing.sync import SyncTestMesh as SyncTestMesh
 
 _WHERE = {
@@ -25,7 +25,7 @@ _WHERE = {
     "StandsStill": "loop_time",
     "SyncTestMesh": "sync",
     "TestMesh": "mesh",
-    "run": "running",
+    "run": "loop_time",
 }
 
 __all__ = ["Dead", "Message", "StandsStill", "SyncTestMesh", "TestMesh", "run"]

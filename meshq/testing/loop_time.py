@@ -20,12 +20,14 @@ This uses `_scheduled` and `_selector`, which asyncio's own loops have had in ev
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.sdk.transport.loop_thread import FOR_THREAD
 
+P = ParamSpec("P")
 T = TypeVar("T")
 Connect = Callable[[str, Any], Coroutine[Any, Any, Any]]
 """Makes the transport of a new connection from a host and a protocol. Raises OSError."""
@@ -40,14 +42,14 @@ UPKEEP = frozenset(
         "serve the app's links",
     }
 )
-"""Names of a sidecar's tasks that go on for ever by time alone. Names that begin with COPYING belong to them too."""
+"""Names of a sidecar's periodic tasks. Tasks whose names begin with COPYING count too."""
 COPYING = "copy the log for "
 TICK = 0.002
-"""Seconds. Timers that are due so little later count as due: the broker's own timers are rounded to 1 ms."""
+"""Seconds. Timers that are due within this margin count as due: the broker's own timers are rounded to 1 ms."""
 SMALLEST = 1e-9
-"""Seconds. The loop itself calls timers that are due in less."""
+"""Seconds. The loop itself runs timers that are due within this time."""
 FLOWS_MOST = 600.0
-"""Seconds of the clock for opening and closing."""
+"""The most seconds of the mesh's clock that one `flow` may take."""
 
 
 class StandsStill(Exception):
@@ -70,7 +72,7 @@ class LoopTime:
         self._patience = patience
         self._opener = asyncio.current_task()
         self._began = self.clock.monotonic()
-        self._select = loop._selector.select
+        self._select: Callable[[float], list[Any]] = loop._selector.select
         self._call_at = loop.call_at
         self.upkeep = set(UPKEEP)
         self._upkeep_timers: WeakSet[asyncio.TimerHandle] = WeakSet()
@@ -94,7 +96,7 @@ class LoopTime:
         loop._selector.select = self._selected
 
     def give_back(self) -> None:
-        """Give the loop its own time back. A stopped sidecar's last deadlines must not ring afterwards, so the mesh's
+        """Give the loop its own time back. A stopped sidecar's last timers must not fire afterwards, so the mesh's
         timers are cancelled. Idempotent."""
         for timer in self._ours:
             timer.cancel()
@@ -168,13 +170,13 @@ class LoopTime:
 
     def _selected(self, timeout: float | None = None) -> list[Any]:
         if timeout is not None and timeout <= SMALLEST:
-            return self._events(0)
-        if (events := self._events(0)) or self._in_threads > self._waiting_threads():
-            return events or self._events(self._patience)
+            return self._select(0)
+        if (events := self._select(0)) or self._in_threads > self._waiting_threads():
+            return events or self._select(self._patience)
         if self._idle or self._turn is not None or self._flows_until:
             self._go_on(timeout)
             return []
-        events = self._events(self._patience)
+        events = self._select(self._patience)
         if not events:
             self._give_up(
                 f"the test waits, and nothing has happened for {self._patience:g} s. Time passes only in "
@@ -188,9 +190,6 @@ class LoopTime:
             return 0
         names = {task.get_name() for task in asyncio.all_tasks(self._loop)}
         return sum(name.startswith(FOR_THREAD) for name in names)
-
-    def _events(self, timeout: float) -> list[Any]:
-        return list(self._select(timeout))
 
     def _go_on(self, timeout: float | None) -> None:
         if self._idle:
@@ -249,3 +248,22 @@ class LoopTime:
 
     def _thread_is_done(self, _: object) -> None:
         self._in_threads -= 1
+
+
+def run(test: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+    """Decorates an async test function, which then runs on its own event loop.
+
+    Example:
+        >>> @run
+        ... async def test_that_one_and_one_make_two() -> int:
+        ...     return 1 + 1
+        >>> test_that_one_and_one_make_two()
+        2
+    """
+
+    @wraps(test)
+    def on_a_loop(*args: P.args, **kwargs: P.kwargs) -> T:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            return runner.run(test(*args, **kwargs))
+
+    return on_a_loop

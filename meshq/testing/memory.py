@@ -128,8 +128,8 @@ class MemoryServer(Server):
 
 
 class Relay:
-    """meshq.sdk.transport.ways.SidecarConnection for another event loop than the test's, which `asyncio.run` in a plain handler makes, for
-    instance. The mesh asks on the test's loop, so the answer comes by the test's clock."""
+    """A meshq.sdk.transport.ways.SidecarConnection for an event loop other than the test's, such as that of
+    `asyncio.run` in a plain handler. The request runs on the test's loop, so it follows the test's clock."""
 
     usable = True
 

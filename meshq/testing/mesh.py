@@ -4,16 +4,16 @@ controls the time."""
 
 import asyncio
 import types
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar, overload
+from unittest.mock import ANY
 
-from meshq.adapters.embedded.delivery import Holder
-from meshq.control.dead.peeking import read_delivery
-from meshq.core.names import BadName, check_service, topic
+from meshq.control.dead.views import read_delivery
+from meshq.core.names import check_service, topic
 from meshq.core.topology import dead_queue
-from meshq.ports import Delivery
 from meshq.sdk import context as sdk_context
+from meshq.sdk.bodies import decode, encode
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.problem import Problem
 from meshq.sdk.service import Service
@@ -21,16 +21,14 @@ from meshq.sdk.sync import SyncMesh
 from meshq.sdk.times import Seconds
 from meshq.sdk.times import seconds as number_of
 from meshq.sdk.transport.loop_thread import LoopThread
-from meshq.testing.assertions import Assertions
-from meshq.testing.faults import AppFault, Faults
 from meshq.testing.loop_time import LoopTime
 from meshq.testing.messages import Dead, Message, dead
-from meshq.testing.unit import DOMAIN, RunningInstance, SharedParts
+from meshq.testing.unit import DOMAIN, AppFault, RunningInstance, SharedParts
 
 T = TypeVar("T")
 
 LOOK_AGAIN = 0.01
-"""Seconds of the mesh's clock between two looks whether every sidecar knows a change."""
+"""Seconds of the mesh's clock between checks that every sidecar has seen a change."""
 SERVES = "serve {}"
 """Name of the task in which the SDK serves a service. While the sidecar is away, the task tries again now and then."""
 NOT_OPEN = (
@@ -40,7 +38,7 @@ NOT_OPEN = (
 MOST_DEAD = 10_000
 
 
-class TestMesh(Assertions):
+class TestMesh:
     """A mesh in memory, for the tests of its services.
 
     Time passes only in `advance`. Delays, retries, timeouts and deadlines of the mesh, and everything else on this
@@ -49,7 +47,7 @@ class TestMesh(Assertions):
     it is open; it does not work on uvloop. Handlers that are not async run in threads, and the clock waits for them.
 
     Args:
-        patience: real seconds after which a test that waits, while nothing happens and the clock stands, fails with StandsStill.
+        patience: real seconds without any activity after which a waiting test fails with StandsStill.
 
     Example:
         async with TestMesh() as mesh:
@@ -71,7 +69,6 @@ class TestMesh(Assertions):
         self._units: list[RunningInstance] = []
         self._apps = AsyncExitStack()
         self._sidecars = AsyncExitStack()
-        self._instances: dict[str, int] = {}
 
     def __repr__(self) -> str:
         there = ", ".join(each.instance for each in self._units)
@@ -82,20 +79,11 @@ class TestMesh(Assertions):
         already."""
         if self._shared is not None:
             raise RuntimeError("a TestMesh can be opened only once: make a new one for the next test")
-        self._loop_time = LoopTime(self._patience, DOMAIN, self._connect)
-        try:
-            await self._open(self._loop_time)
-        except BaseException:
-            self._loop_time.give_back()
-            raise
-        return self
-
-    async def _open(self, time: LoopTime) -> None:
+        time = self._loop_time = LoopTime(self._patience, DOMAIN, self._connect)
         self._shared = SharedParts(time.clock, lambda: time.passed)
-        self._sidecars.push_async_callback(self._shared.close)
+        self._sidecars.push_async_callback(self._shared.hub.close)
         self._turn_clock_of_handlers()
-        self._operator = self._parts.hub.connect("operator")
-        await self._operator.open()
+        return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         """Running handlers finish, as when a pod stops. Raises StandsStill."""
@@ -110,10 +98,10 @@ class TestMesh(Assertions):
 
     async def _close(self) -> None:
         async with self._sidecars, self._apps:
-            """The apps go before the sidecars, the last first."""
+            """The apps close before the sidecars, each in reverse order."""
 
     def _turn_clock_of_handlers(self) -> None:
-        """`Context.time_left` reads the app's own clock."""
+        """Make `Context.time_left` read the mesh's clock instead of the real one."""
         own: Any = sdk_context
         self._sidecars.callback(setattr, own, "time", own.time)
         own.time = types.SimpleNamespace(time=lambda: self.now)
@@ -135,11 +123,11 @@ class TestMesh(Assertions):
         return self._shared
 
     async def serve(self, service: Service, *, settings: Mapping[str, str] | None = None) -> None:
-        """Start a sidecar for the service and serve it, until this mesh is closed. Returns when everybody knows that it
-        is ready. Another Service of the same name is one more instance.
+        """Start a sidecar for the service, and serve the service until this mesh is closed. Returns when every sidecar
+        knows that it is ready. Another Service of the same name is one more instance.
 
         Args:
-            settings: of its sidecar, `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
+            settings: the sidecar's settings, `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
 
         Raises:
             BadSettings: a setting is malformed.
@@ -155,7 +143,6 @@ class TestMesh(Assertions):
         await unit.start()
         self._time.upkeep.add(SERVES.format(service.name))
         self._apps.callback(unit.lead_here(service.mesh))
-        self._apps.callback(unit.let_go, service)
         await self._apps.enter_async_context(unit.serving(service))
         unit.serves = True
         await self._known()
@@ -167,22 +154,18 @@ class TestMesh(Assertions):
     def client(
         self, name: str, *, mesh: Mesh | SyncMesh | None = None, settings: Mapping[str, str] | None = None
     ) -> Mesh | SyncMesh:
-        """A Mesh that is the service `name`, for calls from the test; with handlers (`serve`) or without. Closed with
-        this mesh.
+        """A Mesh that calls as the service `name`, whether or not that service is served. It is closed with this mesh.
 
         Args:
-            mesh: one that the code under test has already; while this mesh is open, it is that service. Code with a SyncMesh blocks:
-                `await asyncio.to_thread(code)`.
-            settings: as of `serve`, where it has no sidecar yet.
+            mesh: an existing Mesh of the code under test, which calls as that service while this mesh is open. Code
+                with a SyncMesh blocks, so run it with `await asyncio.to_thread(code)`.
+            settings: as for `serve`, if the service has no sidecar yet.
 
         Raises:
-            ValueError: the name is no service's.
+            ValueError: the name is malformed.
             BadSettings: as `serve`.
         """
-        try:
-            check_service(name)
-        except BadName as error:
-            raise ValueError(str(error)) from error
+        check_service(name)
         unit = next((each for each in self._units if each.name == name), None)
         unit = unit or self._add(name, "1.0.0", settings)
         if isinstance(mesh, SyncMesh):
@@ -195,7 +178,7 @@ class TestMesh(Assertions):
         return own if mesh is None else mesh
 
     def _add(self, name: str, version: str, settings: Mapping[str, str] | None) -> RunningInstance:
-        number = self._instances[name] = self._instances.get(name, 0) + 1
+        number = 1 + sum(each.name == name for each in self._units)
         unit = RunningInstance(self._parts, name, version, f"{name}-{number}", settings or {})
         self._units.append(unit)
         self._sidecars.push_async_callback(unit.stop)
@@ -230,8 +213,8 @@ class TestMesh(Assertions):
         await self._time.settle()
 
     async def advance(self, seconds: Seconds) -> None:
-        """Let so much time pass, a number of seconds or a timedelta: everything happens at its time, in its order. Raises ValueError for a
-        negative one."""
+        """Advance the clock by a number of seconds or a timedelta; everything happens when it is due, in order. Raises
+        ValueError for a negative duration."""
         await self._time.advance(number_of(seconds))
 
     def fail(
@@ -243,34 +226,34 @@ class TestMesh(Assertions):
         status: int = 503,
         retry_after: Seconds | None = None,
     ) -> None:
-        """Its next answers are failures; its handlers do not run.
+        """Make the service answer its next requests with an error, without running its handlers.
 
         Args:
-            operation: only of `POST /create`, `GET /orders/{id}`, or the event `payments.settled`; None: of any.
-            times: how many; None: until `heal`.
+            operation: only `POST /create`, `GET /orders/{id}`, or the event `payments.settled`; None: any.
+            times: how many requests; None: until `heal`.
             status: 400 to 999.
-            retry_after: what it says of the next attempt.
+            retry_after: the answer's Retry-After.
 
         Raises:
-            ValueError: there is no such service in this mesh; the status or `retry_after` is none.
+            ValueError: there is no such service in this mesh, or the status or `retry_after` is invalid.
         """
         problem = Problem("test-fault", "the test makes this request fail", status=status, retry_after=retry_after)
-        self._faults(service).given.append(AppFault(operation, times, problem.as_response()))
+        self._faults(service).append(AppFault(operation, times, problem.as_response()))
 
     def break_off(self, service: str, operation: str | None = None, *, times: int | None = 1) -> None:
-        """The app breaks off before its next answers, as if its process was killed; it is back at once. Args, Raises:
-        as `fail`."""
-        self._faults(service).given.append(AppFault(operation, times, breaks=True))
+        """Drop the app's connections at its next requests, as if its process were killed; the app is back at once.
+        Args, Raises: as `fail`."""
+        self._faults(service).append(AppFault(operation, times, breaks=True))
 
     def slow(self, service: str, operation: str | None = None, *, seconds: Seconds, times: int | None = 1) -> None:
-        """The next handlers begin so much later, by the mesh's clock. Args, Raises: as `fail`."""
-        self._faults(service).given.append(AppFault(operation, times, seconds=number_of(seconds)))
+        """Delay the next handlers by `seconds` of the mesh's clock. Args, Raises: as `fail`."""
+        self._faults(service).append(AppFault(operation, times, seconds=number_of(seconds)))
 
     def heal(self, service: str) -> None:
         """End `fail`, `break_off` and `slow`."""
-        self._faults(service).given.clear()
+        self._faults(service).clear()
 
-    def _faults(self, service: str) -> Faults:
+    def _faults(self, service: str) -> list[AppFault]:
         self._of(service)
         return self._parts.faults[service]
 
@@ -300,11 +283,10 @@ class TestMesh(Assertions):
         await self.settle()
 
     def sent(self, service: str, operation: str | None = None) -> list[Message]:
-        """Calls to the service that the broker accepted, waited and durable, in their order; one that was tried again
-        is one.
+        """The waited and durable calls to the service that the broker accepted, in order. A retried call counts once.
 
         Args:
-            operation: `POST /create`; `GET /orders/{id}` is that of any id; None: any.
+            operation: `POST /create`; `GET /orders/{id}` matches any id; None: any.
 
         Raises:
             ValueError: the operation is malformed.
@@ -321,9 +303,88 @@ class TestMesh(Assertions):
         return [each for major in majors for each in self._dead(dead_queue(topic(service, major)))]
 
     def _dead(self, queue: str) -> list[Dead]:
-        deliveries: list[Delivery] = []
-        holder = Holder(MOST_DEAD, deliveries.append)
-        self._parts.hub.peek(queue, holder, MOST_DEAD, self._operator)
-        letters = [dead(read_delivery(each)) for each in deliveries]
+        holder, _ = self._parts.hub.peek(queue, MOST_DEAD, None)
+        letters = [dead(read_delivery(each)) for each in holder.unsettled.values()]
         holder.lose()
         return letters
+
+    def assert_sent(
+        self,
+        service: str,
+        operation: str | None = None,
+        body: Any = ANY,
+        *,
+        key: str | None = None,
+        times: int | None = None,
+    ) -> None:
+        """Assert that a call with this operation (None: any) and body was sent to the service.
+
+        Args:
+            operation: as for `sent`.
+            body: a model, a dataclass or the plain value; default: any.
+            key: the ordering key; None: any.
+            times: the exact number of such calls; None: at least one.
+
+        Raises:
+            AssertionError: no call matches, or not `times` calls; the message lists the calls to that service.
+        """
+        what = f"{operation or 'anything'} to {service}"
+        good = [each for each in self.sent(service, operation) if _is(each, body, key)]
+        _check(len(good), times, _said(what, body, key), f"sent to {service}", self.sent(service))
+
+    def assert_published(
+        self, event: str, body: Any = ANY, *, key: str | None = None, times: int | None = None
+    ) -> None:
+        """Like `assert_sent`, for an event."""
+        good = [each for each in self.published(event) if _is(each, body, key)]
+        _check(len(good), times, _said(event, body, key), f"published as {event}", self.published(event))
+
+    def assert_dead(
+        self,
+        service: str,
+        what: str | None = None,
+        body: Any = ANY,
+        *,
+        reason: str | None = None,
+        times: int | None = None,
+    ) -> None:
+        """Assert that the service has such a dead letter.
+
+        Args:
+            what: the operation (`POST /create`) or the event's name; None: any.
+            reason: `attempts`, `rejected`, `deadline`, ...; None: any.
+
+        Raises:
+            AssertionError: as `assert_sent`.
+        """
+        letters = self.dead(service)
+        good = [
+            each
+            for each in letters
+            if what in (None, each.operation, each.event.rpartition(".v")[0])
+            and reason in (None, each.reason)
+            and (body is ANY or each.body == _plain(body))
+        ]
+        wanted = f"dead letter of {service}" + (f" for {what}" if what else "") + (f" by {reason}" if reason else "")
+        _check(len(good), times, _said(wanted, body, None), f"dead at {service}", letters)
+
+
+def _is(sent: Message, body: Any, key: str | None) -> bool:
+    return (body is ANY or sent.body == _plain(body)) and key in (None, sent.key)
+
+
+def _plain(body: Any) -> Any:
+    encoded = encode(body)
+    return decode(encoded.body, encoded.content_type, Any)
+
+
+def _said(what: str, body: Any, key: str | None) -> str:
+    with_body = "" if body is ANY else f" with {_plain(body)!r}"
+    return what + with_body + ("" if key is None else f" and key {key!r}")
+
+
+def _check(found: int, times: int | None, what: str, heading: str, there: Sequence[Message] | Sequence[Dead]) -> None:
+    if found != times and not (times is None and found):
+        wanted = "at least one" if times is None else str(times)
+        shown = "\n".join(f"  {each}" for each in there) or "  nothing"
+        raise AssertionError(f"{wanted} expected, {found} found: {what}\n{heading}:\n{shown}")

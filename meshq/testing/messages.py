@@ -1,20 +1,27 @@
-"""Sent messages and dead letters for assertions, decoded."""
+"""Sent messages and dead letters for assertions, decoded. Messages are recorded at the broker's interface, so that tests
+see exactly the messages that travel."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
+from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.dead import Letter
-from meshq.core.http import header
+from meshq.core.http import HttpRequest, header
 from meshq.core.message import Request
+from meshq.core.message import decode as decode_messages
+from meshq.core.names import parse_topic
+from meshq.core.topology import delayed_event_topic, destination, read_name
+from meshq.ports import Publication, Published
 from meshq.sdk.bodies import Invalid, decode
+from meshq.sdk.operation import Template, parse
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
     """One call or event that the broker accepted.
 
-    Compare parts of it: `[each.body for each in mesh.sent("orders")] == [{"item": "tea"}]`.
+    Compare its fields: `[each.body for each in mesh.sent("orders")] == [{"item": "tea"}]`.
     """
 
     id: str
@@ -31,11 +38,11 @@ class Message:
     key: str
     """The ordering key, "" without one."""
     idempotency_key: str
-    """The sender's, "" if it gave none."""
+    """The sender's idempotency key; "" without one."""
     durable: bool
     """Whether it was sent with `send` or `publish`, so that nobody waits for its answer."""
     attempts: int
-    """How often a handler got it. For an event: the most often that one subscriber got it."""
+    """How often a handler got the message. For an event: the maximum over its subscribers."""
     at: float
     """Seconds of the mesh's clock since the mesh was opened."""
     headers: Mapping[str, str] = field(repr=False)
@@ -45,10 +52,7 @@ class Message:
 
     def as_(self, wanted: Any) -> Any:
         """The body as a model, a dataclass, `list[Order]`. Raises Problem `invalid`."""
-        try:
-            return decode(self.content, self.headers.get("content-type", ""), wanted)
-        except Invalid as invalid:
-            raise invalid.problem from None
+        return decode(self.content, self.headers.get("content-type", ""), wanted)
 
     def __str__(self) -> str:
         what = f"{self.caller} -> {self.to}@{self.major} {self.operation}".rstrip()
@@ -63,14 +67,14 @@ class Dead:
     """`attempts`, `rejected`, `deadline`, ...: as `meshq dead list` shows it."""
     detail: str
     status: int | None
-    """Of the handler's last answer."""
+    """The status of the handler's last answer."""
     attempts: int | None
     operation: str
     """"" for an event."""
     body: Any
     """As in Message."""
     event: str
-    """Its topic, `payments.settled.v1`; "" for a call."""
+    """The event's topic, `payments.settled.v1`; "" for a call."""
 
     def __str__(self) -> str:
         what = self.event or self.operation
@@ -79,7 +83,7 @@ class Dead:
         )
 
 
-def message(request: Request, to: str, major: int, at: float, attempts: int) -> Message:
+def _message(request: Request, to: str, major: int, at: float, attempts: int) -> Message:
     return Message(
         id=request.id,
         caller=request.caller,
@@ -121,3 +125,90 @@ def _body(request: Request) -> Any:
         return decode(request.body, content_type, Any)
     except Invalid:
         return request.body
+
+
+_ACCEPTED = (Published.CONFIRMED, Published.UNROUTABLE)
+"""UNROUTABLE: an event without subscribers, or a call to a queue that is gone."""
+
+
+class _Sent(NamedTuple):
+    request: Request
+    topic: str
+    at: float
+
+
+class Recorder:
+    """`passed` gives the seconds since the mesh was opened."""
+
+    def __init__(self, passed: Callable[[], float]) -> None:
+        self._passed = passed
+        self._sent: dict[str, _Sent] = {}
+        """By id: a repeated attempt is the same message."""
+        self._attempts: dict[str, int] = {}
+
+    def note(self, publication: Publication) -> None:
+        to = destination(publication.key)
+        event = delayed_event_topic(to)
+        name = read_name(to)
+        topic = event if event is not None else None if name is None else name.topic
+        if topic is None:  # an answer, or a dead letter
+            return
+        for each in decode_messages(publication.body):
+            if isinstance(each, Request) and not each.mirrored:
+                self._sent.setdefault(each.id, _Sent(each, topic, self._passed()))
+
+    def note_attempt(self, request: HttpRequest) -> None:
+        ident = (header(request.headers, b"meshq-message-id") or b"").decode("latin-1")
+        attempt = int(header(request.headers, b"meshq-attempt") or b"1")
+        self._attempts[ident] = max(attempt, self._attempts.get(ident, 0))
+
+    def calls(self, service: str, operation: str | None) -> list[Message]:
+        """In the order in which they were sent. Raises ValueError for a malformed operation."""
+        found = [each for each in self._messages(events=False) if each.to == service]
+        return found if operation is None else [each for each in found if is_request(each.operation, operation)]
+
+    def events(self, address: str) -> list[Message]:
+        return [each for each in self._messages(events=True) if is_event(each.to, each.major, address)]
+
+    def _messages(self, *, events: bool) -> list[Message]:
+        found = []
+        for sent in self._sent.values():
+            if bool(sent.request.event) is events:
+                attempts = self._attempts.get(sent.request.id, 0)
+                found.append(_message(sent.request, *parse_topic(sent.topic), sent.at, attempts))
+        return found
+
+
+class RecordedBroker(EmbeddedBroker):
+    def __init__(self, hub: EmbeddedHub, user: str, recorder: Recorder) -> None:
+        super().__init__(hub, user)
+        self._recorder = recorder
+
+    def send(self, publication: Publication) -> bool:
+        sent = super().send(publication)
+        if sent:
+            self._recorder.note(publication)
+        return sent
+
+    def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+        def told(fate: Published) -> None:
+            if fate in _ACCEPTED:
+                self._recorder.note(publication)
+            done(fate)
+
+        super().publish(publication, told)
+
+
+def is_request(asked: str, operation: str) -> bool:
+    """Whether `asked`, a method and a target, is the `operation`. That may have path parameters, `GET /orders/{id}`.
+    Without a query it matches any query."""
+    method, _, target = asked.partition(" ")
+    wanted = parse(operation)
+    path = target if "?" in wanted.path else target.partition("?")[0]
+    return method == wanted.method and (path == wanted.path or Template(wanted.path).match(path) is not None)
+
+
+def is_event(name: str, major: int, address: str) -> bool:
+    """`address`: `payments.settled@2`, or without a major version."""
+    wanted, _, of = address.partition("@")
+    return name == wanted and of in ("", str(major))

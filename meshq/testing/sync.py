@@ -86,16 +86,12 @@ class SyncTestMesh:
     broker_back = blocks(TestMesh.broker_back)
 
 
-class _OfTest:
-    """meshq.sdk.sync.Runs, on the event loop of the test's mesh. Its connections end with the mesh."""
-
-    running = False
+class _OfTest(LoopThread):
+    """Runs calls on the event loop of the test's mesh, and starts no thread. Its connections end with the mesh."""
 
     def __init__(self, owner: SyncTestMesh) -> None:
+        super().__init__()
         self._owner = owner
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self._owner.run(make())
-
-    def stop(self) -> None:
-        """The mesh's event loop goes on."""

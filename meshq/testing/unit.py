@@ -4,30 +4,52 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from functools import partial
+from dataclasses import dataclass
 
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.http import HttpRequest, HttpResponse, header
 from meshq.core.instances import State
+from meshq.core.known_subscriptions import EVENTS_PATH
+from meshq.core.names import parse_topic
 from meshq.ports import Clock
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.service import Service
 from meshq.sdk.transport.ways import SidecarAddress, SidecarConnection
 from meshq.settings import load
-from meshq.testing.faults import Faults
 from meshq.testing.memory import End, MemoryServer, NoNames, Relay
-from meshq.testing.recording import RecordedBroker, Recorder
+from meshq.testing.messages import RecordedBroker, Recorder, is_event, is_request
 from meshq_sidecar.api.listening import Listening
 from meshq_sidecar.app import Sidecar
 
 DOMAIN = ".meshq-testing"
-"""The end of the host names under which the SDK finds its sidecar here."""
+"""The suffix of the host names under which the SDK finds its sidecar in a test."""
 LEASE_MS = 10 * 365 * 24 * 3600 * 1000
 """Instances go when the test says so, not because the clock was turned."""
-CONNECTS = ("_new_link", "_new_http")
-"""The methods of Mesh that make its connections."""
+
+
+@dataclass(slots=True)
+class AppFault:
+    """A fault that the test asks for. It hits the next `times` requests (None: all) of `operation`, which is a method
+    and a path, or an event (None: any). After `seconds` the app breaks off or gives `answer`; otherwise its handler
+    runs."""
+
+    operation: str | None
+    times: int | None
+    answer: HttpResponse | None = None
+    seconds: float = 0.0
+    breaks: bool = False
+
+    def hits(self, request: HttpRequest) -> bool:
+        if self.times == 0:
+            return False
+        if self.operation is None:
+            return True
+        if "/" in self.operation:
+            return is_request((request.method + b" " + request.target).decode("latin-1"), self.operation)
+        topic = (header(request.headers, b"meshq-topic") or b"").decode("latin-1")
+        return request.target.startswith(EVENTS_PATH.encode()) and is_event(*parse_topic(topic), self.operation)
 
 
 class SharedParts:
@@ -38,11 +60,8 @@ class SharedParts:
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(clock)
         self.recorder = Recorder(passed)
-        self.faults: defaultdict[str, Faults] = defaultdict(Faults)
-
-    async def close(self) -> None:
-        await self.hub.close()
-        await self.store.end()
+        self.faults: defaultdict[str, list[AppFault]] = defaultdict(list)
+        """Service -> its faults. A request meets the first one that hits it."""
 
 
 class RunningInstance:
@@ -106,7 +125,7 @@ class RunningInstance:
         return end
 
     async def reconnect(self) -> None:
-        """To the broker."""
+        """Reconnect the sidecar to the broker."""
         if self._started:
             await self.broker.open()
 
@@ -116,7 +135,8 @@ class RunningInstance:
             each.abort()
 
     async def up_to_date(self) -> bool:
-        """Whether it has the registry's latest state, and the registry knows whether its app takes messages."""
+        """Whether the sidecar has the registry's latest state, and the registry knows whether the app takes
+        messages."""
         seen = await self._parts.registry.snapshot()
         if not self._started:
             return True
@@ -129,43 +149,49 @@ class RunningInstance:
 
     @asynccontextmanager
     async def serving(self, service: Service) -> AsyncIterator[None]:
-        """Serves the service by this sidecar, with the faults that the test asks for. The sidecar drains before the app
-        ends, as in a pod: the end of a test is no failure of the app."""
+        """Serves the service through this sidecar, with the faults that the test asks for. The sidecar drains before
+        the app ends, as in a pod: the end of a test is no failure of the app."""
         faults = self._parts.faults[self.name]
         respond = service.respond
 
         async def meeting_faults(request: HttpRequest, *, linked: bool) -> HttpResponse:
             self._parts.recorder.note_attempt(request)
-            return await faults.meet(request, partial(respond, linked=linked), self.break_off)
+            if (fault := next((each for each in faults if each.hits(request)), None)) is not None:
+                if fault.times is not None:
+                    fault.times -= 1
+                await asyncio.sleep(fault.seconds)
+                if fault.breaks:
+                    self.break_off()
+                    await asyncio.Event().wait()  # the end of the connection cancels this task
+                if fault.answer is not None:
+                    return fault.answer
+            return await respond(request, linked=linked)
 
         vars(service)["respond"] = meeting_faults
-        async with service.serving():
-            try:
-                yield
-            finally:
-                await self._sidecar.finish()
+        try:
+            async with service.serving():
+                try:
+                    yield
+                finally:
+                    await self._sidecar.finish()
+        finally:
+            vars(service).pop("respond", None)
 
     @staticmethod
     def has(service: Service) -> bool:
         return "respond" in vars(service)
 
-    @staticmethod
-    def let_go(service: Service) -> None:
-        vars(service).pop("respond", None)
-
     def lead_here(self, mesh: Mesh) -> Callable[[], None]:
         """Let the mesh use this sidecar, on every event loop. Returns a function that undoes it."""
-        before = mesh.reach
-        mesh.reach = SidecarAddress(self.host, health_timeout=before.health_timeout)
-        for name in CONNECTS:
-            vars(mesh)[name] = partial(self._new_connection, mesh, getattr(mesh, name))
+        before, usual, loop = mesh.reach, mesh._new_way, self._parts.loop
+
+        def new_way(link: bool) -> SidecarConnection:
+            return usual(link) if asyncio.get_running_loop() is loop else Relay(mesh, loop)
 
         def undo() -> None:
             mesh.reach = before
-            for name in CONNECTS:
-                vars(mesh).pop(name, None)
+            vars(mesh).pop("_new_way", None)
 
+        mesh.reach = SidecarAddress(self.host, health_timeout=before.health_timeout)
+        vars(mesh)["_new_way"] = new_way
         return undo
-
-    def _new_connection(self, mesh: Mesh, usual: Callable[[], SidecarConnection]) -> SidecarConnection:
-        return usual() if asyncio.get_running_loop() is self._parts.loop else Relay(mesh, self._parts.loop)

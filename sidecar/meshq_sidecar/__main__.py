@@ -1,5 +1,5 @@
 """The program `meshq-sidecar`: one sidecar, with its settings from the environment, until SIGTERM. `meshq-sidecar
-drain` and `meshq-sidecar wait` speak to the one that runs."""
+drain` and `meshq-sidecar wait` talk to a running sidecar."""
 
 import os
 import sys
@@ -13,7 +13,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Exits with 0 after a drain, and with 64 if a setting is wrong."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     with needing("sidecar", "meshq-sidecar"):
-        import uvloop  # noqa: F401 - where the extra is missing, settings are not what is wrong
+        import uvloop  # noqa: F401 - reports a missing extra before any wrong setting
 
         if words not in ([], ["drain"], ["wait"]):
             sys.exit(
@@ -29,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             from meshq_sidecar import hooks
 
             try:
-                return hooks.run(words[0], settings)
+                return hooks.drain(settings) if words == ["drain"] else hooks.wait(settings)
             except OSError as error:
                 sys.exit(f"meshq-sidecar {words[0]}: the sidecar does not answer: {error}")
         from meshq_sidecar.program import run  # imported late, so that a wrong setting is reported at once

@@ -5,7 +5,6 @@ import logging
 import os
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -29,21 +28,19 @@ from meshq.dns.server import DnsServer, system_resolv_conf
 from meshq.messaging.calling import Caller
 from meshq.messaging.events import Publishing
 from meshq.messaging.handover import Handover
-from meshq.messaging.sender import Backlog, Sender, Usage
+from meshq.messaging.sender import Backlog, Sender
 from meshq.messaging.waking import Waking
 from meshq.ports import Broker, BrokerState, CallbackClient, Clock, Registry, Spans, Store
 from meshq.settings import Settings
-from meshq.tasks import Tasks
+from meshq.tasks import Tasks, in_time
 from meshq_sidecar.api import access_log
 from meshq_sidecar.api.listening import Listening, SidecarPorts, has_ipv6_loopback
+from meshq_sidecar.api.questions import Questions, TapApi, TraceApi
 from meshq_sidecar.api.requests import Requests
-from meshq_sidecar.api.routes import Admin, Handlers, OwnApi
-from meshq_sidecar.api.self import SelfApi
+from meshq_sidecar.api.routes import Admin, OwnApi
 from meshq_sidecar.api.services import ServicesApi
-from meshq_sidecar.api.status import SidecarStatus
+from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
-from meshq_sidecar.api.tap import TapApi
-from meshq_sidecar.api.trace import TraceApi
 from meshq_sidecar.drain import Drain
 from meshq_sidecar.inbound.capacity import Capacity, Easing, prefetch_of
 from meshq_sidecar.inbound.durable import DurableMessages
@@ -69,8 +66,8 @@ from meshq_sidecar.subscriptions.subscriptions import Subscriptions
 logger = logging.getLogger(__name__)
 
 ADMIN_LIMITS = HttpLimits(max_body=1, body_grace=0.0, max_connections=64, max_pipelined=1, idle_timeout=5.0)
-"""Every pod can reach the admin port, so it takes few connections, one request of each at a time and no bodies, and closes
-unused connections soon."""
+"""Every pod can reach the admin port, so it takes few connections, one request at a time on each and no bodies, and
+closes unused connections soon."""
 PROBE_TIMEOUT = 2.0
 LAST_ANSWERS = 1.0
 """The least number of seconds that a stopping sidecar waits for answers to its app."""
@@ -81,8 +78,8 @@ TOO_MANY_REQUESTS = 429
 
 class Sidecar:
     """One sidecar. Use `start`, then `drain` and `stop`. `settings.instance` must be set. `listening` None: it opens
-    its own ports. `chance` returns numbers from 0 to 1, which spread retries. `callbacks` gets the results of durable calls if
-    there is no app. Raises meshq.adapters.lock.Unusable."""
+    its own ports. `chance` returns numbers from 0 to 1, which spread retries. `callbacks` gets the results of durable
+    calls if there is no app. Raises meshq.adapters.lock.Unusable."""
 
     def __init__(
         self,
@@ -111,13 +108,12 @@ class Sidecar:
         self._own_topic = names.topic(settings.service, settings.service_version.major)
         self._majors = settings.majors_of_link
         self._topics = tuple(names.topic(settings.service, major) for major in self._majors)
-        self._serves = settings.app_port is not None
-        """Whether the app takes messages. An app without a port does so from its first link that serves."""
-        self._linked = asyncio.Event()
-        """Set by the first link that serves."""
+        self._serves = asyncio.Event()
+        """Set once the app takes messages: from the start if it has a port, otherwise by its first link that serves."""
+        if settings.app_port is not None:
+            self._serves.set()
         self._proves = broker.user == settings.service
 
-        usage = Usage()
         self._membership = Membership(
             settings,
             registry,
@@ -128,14 +124,13 @@ class Sidecar:
             drain=lambda: self._drain.begin(),
             load=self._load,
             report=self._report,
-            usage=usage,
         )
         self.pictures = self._membership.pictures
         self._services = ServicesApi()
         self.pictures.on_change(self._services.see)
         self.registration = self._membership.registration
         self._make_naming()
-        self._make_outgoing(usage)
+        self._make_outgoing()
         self._make_incoming()
         self._make_subscriptions()
         self._make_status()
@@ -153,7 +148,7 @@ class Sidecar:
         self._naming = Naming(zone, lambda: self.pictures.picture, settings.service)
         self._name_server = DnsServer(zone, lambda: self.pictures.picture, resolvers, self._clock)
 
-    def _make_outgoing(self, usage: Usage) -> None:
+    def _make_outgoing(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
         self._backlog = Backlog(broker, self.pictures)
         self.requests = Requests(self._store, settings.service)
@@ -165,6 +160,7 @@ class Sidecar:
         )
         wake = self._wake = Waking(self._registry, clock, self._tasks).wake
         self.pictures.on_change(self._wake_awaited)
+        usage = self._membership.usage
         self._sender = sender = Sender(
             settings.service, settings.instance, broker, self.pictures, clock, metrics, self._backlog, usage
         )
@@ -224,7 +220,7 @@ class Sidecar:
         )
         self.calls = IncomingCalls(common, self._topics, prefetch_of(most, 0.0))
         self._results = Results(self._store, clock, metrics, settings.service, broker.secret, proves=self._proves)
-        # The SDK says how many handlers it runs at once, so nothing has to be learned there.
+        # The SDK says how many handlers it runs at once, so the pace need not be learned for it.
         pace = Pace(most, settings.app_timeout, first=most if self._client is None else FIRST)
         self.work = DurableMessages(
             common, self.calls, self._store, self._results.take, pace, prefetch_of(most, None), self._chance
@@ -234,10 +230,11 @@ class Sidecar:
         self._queues = OwnQueues(
             broker,
             self.work.queues,
+            settings.service,
             self._own_topic,
             self._topics,
-            durable=settings.durable,
-            ordered=settings.ordered,
+            settings.durable,
+            settings.ordered,
         )
         self._capacity = Capacity(self._local, self.calls, self.work.queues, most, clock, self._intake)
         if self._client is not None:
@@ -245,7 +242,7 @@ class Sidecar:
         self._easing = Easing(most, self._capacity.set)
         self.health = AppHealth(self._probe, self._on_health, self._easing.ease)
         self._local.on_refused = self.health.refused
-        self._drain = Drain(self.calls, self.work, lambda: self._membership.duty.note(draining=True))
+        self._drain = Drain(self.calls, self.work, self._tasks, lambda: self._membership.duty.note(draining=True))
 
     def _make_subscriptions(self) -> None:
         settings, broker, clock = self.settings, self._broker, self._clock
@@ -259,13 +256,7 @@ class Sidecar:
             partial(self._registry.keep_copied, settings.service),
         )
         self._leftovers = Leftovers(
-            broker,
-            self._registry,
-            clock,
-            settings.service,
-            settings.service_version.major,
-            self._subscriptions,
-            lambda: self._membership.duty.now.state is State.READY,
+            broker, self._registry, clock, self._subscriptions, lambda: self._membership.duty.now.state is State.READY
         )
         self._ended_majors = EndedMajors(broker, clock, self._identity)
         self.pictures.on_change(self._ended_majors.see)
@@ -274,7 +265,7 @@ class Sidecar:
         self._status = SidecarStatus(
             settings=self.settings,
             topics=self._topics,
-            serves=lambda: self._serves,
+            serves=self._serves.is_set,
             links=lambda: len(self._app),
             broker=self._broker,
             waited=self.caller.waited,
@@ -288,6 +279,7 @@ class Sidecar:
             learned=self._learned,
             subscriptions=self._subscriptions,
             spool=self.spool,
+            forwarder=self._forwarder,
             dns=self._about_names,
             dns_queries=lambda: self._name_server.counts,
         )
@@ -299,11 +291,17 @@ class Sidecar:
         )
         self._listening = listening or Listening(Server(limits, self._unread), Server(ADMIN_LIMITS), self._name_server)
         self._subscriptions_api = SubscriptionsApi(
-            self._subscriptions, self._leftovers, listens=settings.app_port is not None, durable=settings.durable
+            self._subscriptions,
+            self._leftovers,
+            self._tasks,
+            listens=settings.app_port is not None,
+            durable=settings.durable,
         )
-        own = SelfApi(self._status.as_json, self._membership.pauses, self.registration, self._easing.limit)
+        pauses = self._membership.own_pause, self._membership.ordered_pause
+        own = SelfApi(self._status.as_json, *pauses, self.registration, self._easing.limit)
         received = self._local.received
-        handlers = Handlers(
+        api = OwnApi(
+            has_token=bool(settings.api_token),
             requests=self.requests.handle,
             publish=Publishing(self._sender, self._handover, received, settings.publish).handle,
             subscriptions=self._subscriptions_api.handle,
@@ -313,9 +311,8 @@ class Sidecar:
             resume=own.handle_resume,
             drain=self._drain.handle,
             drain_wait=self._drain.handle_wait,
-            link=self._app.accept,
+            link=lambda exchange, carried, target: self._app.accept(exchange, self._outbound.handle),
         )
-        api = OwnApi(handlers, has_token=bool(settings.api_token))
         self._passthrough = PassThrough(
             lambda ip, port: Client(ip, port, max_response=settings.max_body, max_header=settings.max_header),
             self._name_server.lookup,
@@ -329,14 +326,13 @@ class Sidecar:
             received=received,
             at_hand=lambda: chain(self.calls.at_hand, self.work.at_hand),
         )
-        self._app.open(self._outbound.handle)
         trace = TraceApi(
             self._clock,
             self._sender.journal,
             self.caller.waited,
             (self.calls, self.work),
             self.requests,
-            self._tasks,
+            Questions(self._tasks, "tell the way of a message"),
         )
         tap = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
         self._admin = Admin(
@@ -353,7 +349,6 @@ class Sidecar:
         await self._queues.open()  # before the broker, so that everything is declared on its first connection
         if settings.app_port is not None:
             await self._queues.serve()
-        await self._registry.open()
         await self._store.open()
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog.watch(), "look at what waits")
@@ -391,7 +386,7 @@ class Sidecar:
         )
         self._queues.durable = self.caller.durable = self._settler.buries = True
         await self._queues.open()
-        if self._serves:
+        if self._serves.is_set():
             await self._queues.serve()
 
     @property
@@ -416,14 +411,11 @@ class Sidecar:
             await self._forwarder.close(max(0.0, until - loop.time()))
 
     async def stop(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LEAVE_TIMEOUT):
-                await self.registration.leave()
+        await in_time(self.registration.leave(), LEAVE_TIMEOUT)
         await self._listening.close(LAST_ANSWERS if len(self.caller.waited) else 0.1)
-        await self._drain.close()
-        await self._subscriptions_api.close()
+        await self._tasks.close()  # first, so that no request changes a subscription meanwhile
         await self._subscriptions.close()
-        await self._tasks.close()
+        await self._tasks.close()  # those that began meanwhile
         self._services.close()
         await self._membership.close()
         await self._passthrough.close()
@@ -449,8 +441,7 @@ class Sidecar:
         return None if self._client is None or self._app.serves else self._client.serves
 
     def _learned(self) -> int | None:
-        """The number of messages that the app gets at once, if the sidecar learned that it works on fewer than it may
-        get."""
+        """The learned limit of concurrent messages; None unless the app handles fewer at once than it may get."""
         return min((found for found in (self._serves_at_once, self.work.learned) if found is not None), default=None)
 
     def _on_links(self, serve: bool) -> None:
@@ -462,13 +453,13 @@ class Sidecar:
                 self.health.refused()
             return
         logger.info("the app takes messages over its link, as %s", ", ".join(self._topics))
-        self._serves = self.caller.has_app = self._subscriptions_api.listens = True
-        self._linked.set()
+        self.caller.has_app = self._subscriptions_api.listens = True
+        self._serves.set()
         self.health.look()
 
     async def _serve_links(self) -> None:
         """An app without a port counts as one that only calls out, until it opens a link that takes messages."""
-        await self._linked.wait()
+        await self._serves.wait()
         self.registration.serve(self._majors)
         self._membership.duty.note(serves=True)
         await self._queues.serve()
@@ -506,30 +497,28 @@ class Sidecar:
 
     @property
     def _slots(self) -> int:
-        return self._easing.now if self._serves else 0
+        return self._easing.now if self._serves.is_set() else 0
 
     def _load(self) -> Load:
         return Load(self._drain.in_flight, self._slots)
 
     def _wake_awaited(self, picture: Snapshot) -> None:
-        """Wakes services that this one waits for, also while `meshq signals` has no figures of the broker."""
-        for topic in awaited(self._membership.watching.missing, picture):
+        """Wakes the services that this one waits for, even while `meshq signals` has no figures from the broker."""
+        for topic in awaited(self._membership.missing, picture):
             self._wake(topic)
 
     def _report(self) -> Report:
-        spooled = {} if self._forwarder is None else self._forwarder.counts.by_topic
-        retrying = self._local.counts.retrying(self._clock.monotonic())
-        awaits = awaited(self._membership.watching.missing, self.pictures.picture)
-        return bounded(
-            self._local.counts.by_topic(),
-            self.caller.waited.by_topic(),
-            spooled,
-            self._slots,
-            retrying,
-            awaits,
-            self._subscriptions.existing,
-            self._unready(),
+        report = Report(
+            work=self._local.counts.by_topic(),
+            calls=self.caller.waited.by_topic(),
+            spooled={} if self._forwarder is None else self._forwarder.counts.by_topic,
+            slots=self._slots,
+            retrying=self._local.counts.retrying(self._clock.monotonic()),
+            awaits=awaited(self._membership.missing, self.pictures.picture),
+            existing=tuple(self._subscriptions.existing),
+            unready=self._unready(),
         )
+        return bounded(report)
 
     def _unready(self) -> Unready | None:
         checks = self._status.checks()

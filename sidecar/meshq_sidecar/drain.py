@@ -28,12 +28,12 @@ MOST_HOOKS = 16
 class Drain:
     """`began` is called when the drain begins."""
 
-    def __init__(self, calls: IncomingCalls, work: DurableMessages, began: Callable[[], None]) -> None:
+    def __init__(self, calls: IncomingCalls, work: DurableMessages, tasks: Tasks, began: Callable[[], None]) -> None:
         self.calls = calls
         self.work = work
         self._began = began
         self._idle = asyncio.Event()
-        self._tasks = Tasks()
+        self._tasks = tasks
         self._hooks: dict[Exchange, asyncio.Task[Any]] = {}
         """The waiting requests of the admin port, in the order in which they came."""
         self.begun = False
@@ -56,9 +56,6 @@ class Drain:
         """Wait until every message is settled, at most `seconds`. Returns whether that is so."""
         return await happens(self._idle, seconds)
 
-    async def close(self) -> None:
-        await self._tasks.close()
-
     def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
         self.begin()
         exchange.respond(_state(202, self.in_flight, drained=self._idle.is_set()))
@@ -67,8 +64,8 @@ class Drain:
         self._answer_when_drained(exchange)
 
     def handle_hook(self, exchange: Exchange) -> None:
-        """`GET /drained` on the admin port: the preStop hook of the app's container. If too many wait, the oldest is
-        refused, so that requests that wait for long keep no hook out."""
+        """`GET /drained` on the admin port: the preStop hook of the app's container. If too many requests wait, the
+        oldest is refused, so that long waits cannot lock the hook out."""
         waiting = self._answer_when_drained(exchange)
         if waiting is None:
             return
@@ -80,8 +77,8 @@ class Drain:
             oldest.respond(Problem(Code.UNAVAILABLE, f"{MOST_HOOKS} later requests wait here too").as_response())
 
     def _answer_when_drained(self, exchange: Exchange) -> asyncio.Task[Any] | None:
-        """`?timeout=30s`. Answers 200 once nothing is in flight, and 504 after the timeout. Returns the task that waits,
-        unless the request is wrong."""
+        """`?timeout=30s`. Answers 200 once nothing is in flight, and 504 after the timeout. Returns the task that
+        waits, unless the request is wrong."""
         given = parse_qs(exchange.request.target.partition(b"?")[2].decode("latin-1")).get("timeout", [""])[-1]
         try:
             seconds = parse_duration_ms(given) / 1000 if given else USUAL_WAIT
@@ -102,4 +99,4 @@ class Drain:
 
 
 def _state(status: int, in_flight: int, *, drained: bool) -> HttpResponse:
-    return as_json({"state": "draining", "inFlight": in_flight, "drained": drained})._replace(status=status)
+    return as_json({"state": "draining", "inFlight": in_flight, "drained": drained}, status)

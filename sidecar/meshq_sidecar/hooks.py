@@ -1,4 +1,5 @@
-"""`meshq-sidecar drain` and `meshq-sidecar wait`, for the lifecycle hooks of a pod."""
+"""`meshq-sidecar drain` and `meshq-sidecar wait`, for the lifecycle hooks of a pod. Both raise OSError if the sidecar
+does not answer."""
 
 import time
 from urllib.request import ProxyHandler, Request, build_opener
@@ -10,18 +11,13 @@ AGAIN_AFTER = 0.1
 ANSWER = 5.0
 
 
-def run(hook: str, settings: Settings) -> None:
-    """Raises OSError if the sidecar does not answer."""
-    (_drain if hook == "drain" else _wait)(settings)
-
-
-def _drain(settings: Settings) -> None:
+def drain(settings: Settings) -> None:
     shown = {"Meshq-Token": settings.api_token} if settings.api_token else {"Meshq-Api": "1"}
     _ask(Request(f"http://127.0.0.1:{settings.port}/v1/self/drain", b"", shown))
 
 
-def _wait(settings: Settings) -> None:
-    """Until the sidecar can send calls."""
+def wait(settings: Settings) -> None:
+    """Wait until the sidecar's ports are open (`/livez` answers)."""
     end = time.monotonic() + SECONDS  # noqa: TID251 - a process of its own, which does nothing but wait
     while True:
         try:

@@ -18,7 +18,7 @@ from meshq.adapters.lock import Unusable
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.ports import Broker, Clock, Registry, Spans, Store
 from meshq.settings import EXIT_BAD_SETTINGS, Settings
-from meshq.settings.passwords import renewed
+from meshq.settings.rules import renewed
 from meshq.tasks import told_to_stop
 from meshq_sidecar.api.listening import PortTaken
 from meshq_sidecar.app import Sidecar, spans_of
@@ -28,14 +28,14 @@ logger = logging.getLogger(__name__)
 M_MMAP_THRESHOLD = -3
 """From malloc.h, for mallopt(3)."""
 LARGE = 128 * 1024
-"""glibc returns blocks from this size on to the system as soon as they are free. It begins with this value, which is
-also the size of the largest AMQP frame."""
+"""Bytes. glibc returns blocks of at least this size to the system as soon as they are freed. This is its initial
+threshold, and also the size of the largest AMQP frame."""
 
 TRIM_SECONDS = 30
 
 
 class Program(Protocol):
-    """A sidecar, or what has one inside."""
+    """A sidecar, or a program that contains one."""
 
     async def start(self) -> None:
         """Raises PortTaken, ClusterFault."""
@@ -70,7 +70,7 @@ def _return_large_blocks() -> None:
 
 
 def _return_small_blocks() -> None:
-    """Now and again: glibc returns nothing that lies between used blocks, as after thousands of connections."""
+    """Trim the heap periodically: glibc keeps free memory between used blocks, as after thousands of connections."""
     with suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
         asyncio.get_running_loop().call_later(TRIM_SECONDS, _return_small_blocks)

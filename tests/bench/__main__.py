@@ -2,7 +2,7 @@
 harness. On a three-node RabbitMQ cluster and Redis of its own.
 
 Groups of cases: `calls` (waited calls through two sidecars, HTTP on both ends), `tracing` (the same without traces, with one call
-in a hundred traced, and with all of them), `gateway` (waited calls through `meshq gateway`, beside a sidecar's), `durable`
+in a hundred traced, and with all of them), `gateway` (waited calls through `meshq gateway`, beside a sidecar and nginx), `durable`
 (accepting durable calls), `batch` (accepting events in batches), `drain` (a backlog of events into an app), `results` (a backlog of
 durable calls, each with a result), `spool` (beside raw files). `--only durable,drain/mesh` chooses by parts of `group/case`; floors
 come with their groups.
@@ -23,20 +23,25 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from meshq.adapters.amqp.publisher import SETTLING
 from meshq.core import topology
 from meshq.core.definitions import objects
-from tests.bench import durable, mesh, peers, report, spool
+from tests.bench import durable, mesh, peers, report, routes, spool
 from tests.bench.measure import Host, Sample, expect, run_client
 from tests.bench.rounds import Bench, Case, chosen, play
 from tests.bench.vhosts import lead_at_home, new_vhost
 from tests.servers import rabbitmq, redis
+from tests.servers.nginx import nginx
 from tests.servers.processes import LOOPBACK, NoServer, free_port
 
 RESULTS = Path(__file__).parent / "results"
 CONCURRENCIES = (1, 32)
 SPOOL = "spool"
+TURNS = 3
+"""The gateway and its floor take short turns within a round, of which the middle rate counts: they differ by less than a machine
+drifts in some seconds."""
 
 
 def main() -> int:
@@ -52,6 +57,8 @@ def main() -> int:
     rows = [sample.as_json() for sample in samples] + [{"group": SPOOL, **asdict(sample)} for sample in spooled]
     file.write_text(json.dumps(rows, indent=1))
     print(report.tables(samples))
+    if any(sample.group == "gateway" for sample in samples):
+        print(f"\n{routes.line()}")
     if spooled:
         print(
             f"\n### The spool beside raw append and fsync (goal {report.SPOOL_GOAL} of raw)\n\n{spool.table(spooled)}"
@@ -180,8 +187,26 @@ def _gateway_calls(bench: Bench) -> Iterator[Sample]:
         (pair,) = _pairs(stack, bench, mesh.pair_with_gateway)
         through = ["tests.bench.http_load", str(pair.gateway_port), "/echo"]
         commands = {"floor": _call(pair), report.HTTP1: through, report.HTTP2: [*through, "--http2"]}
-        for case in random.sample(list(commands), len(commands)):
-            yield run_client(case, commands[case], max(CONCURRENCIES), bench.seconds, pair.pids, "gateway")
+        turns: dict[str, list[Sample]] = {case: [] for case in commands}
+        for _ in range(TURNS):
+            for case in random.sample(list(commands), len(commands)):
+                seconds = bench.seconds / TURNS
+                turns[case].append(run_client(case, commands[case], max(CONCURRENCIES), seconds, pair.pids, "gateway"))
+        for samples in turns.values():
+            yield sorted(samples, key=lambda sample: sample.rate)[TURNS // 2]
+
+
+def _nginx_calls(bench: Bench) -> Iterator[Sample]:
+    port = free_port()
+    with (
+        TemporaryDirectory() as folder,
+        Host.process("tests.bench.echo", str(port), says="ready") as app,
+        nginx(port, Path(folder)) as proxy,
+    ):
+        pids = {"app": app.pid, "nginx": proxy.pid}
+        for case, load in ((report.HTTP1, [str(proxy.port)]), (report.HTTP2, [str(proxy.http2_port), "--http2"])):
+            command = ["tests.bench.http_load", *load, "/echo"]
+            yield run_client(f"nginx, {case}", command, max(CONCURRENCIES), bench.seconds, pids, "gateway")
 
 
 def _tracing(port: int, share: str) -> dict[str, str]:
@@ -199,6 +224,7 @@ CALLS = (
     Case("calls", report.SDK, _sdk_calls),
     Case("tracing", "floor", _traced_calls),
     Case("gateway", "floor", _gateway_calls),
+    Case("gateway", "nginx", _nginx_calls),
 )
 
 

@@ -12,7 +12,8 @@ HEADER = (
 TITLES = {
     "calls": "Waited calls: two sidecars, an echo app, HTTP at both ends or the SDK's link. Floor: request and reply on plain pika.",
     "tracing": "Waited calls with traces. Floor: the same mesh without them.",
-    "gateway": "Waited calls through the gateway, over HTTP/1.1 and HTTP/2. Floor: the same calls through a sidecar.",
+    "gateway": "Waited calls through the gateway, over HTTP/1.1 and HTTP/2. Floor: the same calls through a sidecar. "
+    "nginx passes them straight to the app, without a broker.",
     "durable": "Durable calls accepted: one POST each, confirmed, nobody consumes. Floor: plain pika, the same confirm window.",
     "batch": "Events in batches of 100, one or four batches at once; p50 and p99 are a batch's. Floor: plain pika, which also "
     "publishes 100 at a time and waits for all their confirms.",

@@ -103,7 +103,11 @@ def differences(exchange: Exchange, direct: Answer, meshed: Answer, urls: tuple[
         # connection. The mesh does not pass that on.
         return []
     before, after = (_seen(answer, url) for answer, url in zip((direct, meshed), urls, strict=True))
-    if "content-length" not in before.headers:  # the app sent it in chunks
+    if exchange.path == "/limited" and not after.body:
+        # The server's reset can discard the body of its refusal on either way. The status and other headers must arrive.
+        before.headers.pop("content-type", None)
+        before = _Seen(before.status, before.headers | {"content-length": ["0"]}, b"")
+    elif "content-length" not in before.headers:  # the app sent it in chunks
         after.headers.pop("content-length", None)
     elif direct.status == 204:  # which has none (RFC 9110 section 8.6)
         before.headers.pop("content-length")

@@ -115,8 +115,8 @@ class Member:
         self.subscriptions = Subscriptions(
             broker, store, clock, self.work.queues, self.topic, instance, self._tell_copied
         )
-        registry, major = EmbeddedRegistryHub(clock).connect(), identity.version.major
-        self.leftovers = Leftovers(broker, registry, clock, service, major, self.subscriptions, lambda: True)
+        registry = EmbeddedRegistryHub(clock).connect()
+        self.leftovers = Leftovers(broker, registry, clock, self.subscriptions, lambda: True)
         self._once = once
         sender = Sender(service, instance, broker, Pictured(EMPTY), clock, self.metrics)
         self.publishing = Publishing(sender, Handover(broker, clock, sender.denials))

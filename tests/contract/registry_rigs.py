@@ -43,7 +43,6 @@ class RegistryRig(ABC):
     async def connect(self) -> Registry:
         client = self.new()
         self._clients.append(client)
-        await client.open()
         return client
 
     async def close(self) -> None:

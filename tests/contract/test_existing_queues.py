@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 from meshq.adapters.amqp.management import RabbitStats
 from meshq.adapters.clock import SystemClock
 from meshq.cli.main import app
-from meshq.control.dead.peeking import read_delivery
 from meshq.control.dead.replay import Resend, resend
+from meshq.control.dead.views import read_delivery
 from meshq.core import dead, topology
 from meshq.core.http import Failed, Failure, HttpResponse
 from meshq.core.instances import Instance, ServiceRecord, Snapshot, State
@@ -443,7 +443,7 @@ async def test_a_queue_that_is_not_there_is_named(rabbit: Rabbit) -> None:
         with pytest.raises(Conflict, match="no exchange 'shop'"):
             await billing.subscriptions.put(taken(exchange="shop"))
         rabbit.queue()
-        assert (await billing.subscriptions.put(taken())).shown.pending == ""
+        assert (await billing.subscriptions.put(taken()))[1]["state"] == "active"
         rabbit.send(b"1")
         assert numbers(await mesh.posted.count(1)) == [1]
 

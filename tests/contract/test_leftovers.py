@@ -11,6 +11,7 @@ from meshq.core.http import header
 from meshq.core.known_subscriptions import UNWANTED_MS
 from meshq.core.subscriptions import Subscription
 from meshq.core.topology import subscription_queue
+from meshq.tasks import Tasks
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.subscriptions.leftovers import APP_AGAIN_MS, Leftovers
 from tests.contract.broker_rigs import BrokerRig, eventually, silent
@@ -34,7 +35,7 @@ class Release:
     async def start(self, instance: str, *subscriptions: Subscription) -> tuple[Member, Leftovers]:
         member = await self.mesh.member("shop", instance, *subscriptions)
         registry, held = self.registry.connect(), member.subscriptions
-        leftovers = Leftovers(member.broker, registry, self.clock, "shop", 1, held, lambda: self.ready)
+        leftovers = Leftovers(member.broker, registry, self.clock, held, lambda: self.ready)
         await leftovers.look()
         return member, leftovers
 
@@ -110,7 +111,7 @@ async def test_one_with_events_in_it_is_said_and_stays(rig: BrokerRig, caplog: p
 
 async def delete(member: Member, leftovers: Leftovers) -> dict[str, Any]:
     exchange = OneExchange("DELETE", "/v1/subscriptions/settled")
-    api = SubscriptionsApi(member.subscriptions, leftovers, listens=True)
+    api = SubscriptionsApi(member.subscriptions, leftovers, Tasks(), listens=True)
     api.handle(exchange, exchange.carried, exchange.request.target)
     answer = await exchange.answer()
     return {"status": answer.status, **(json.loads(answer.body) if answer.body else {})}

@@ -276,6 +276,27 @@ async def test_two_who_hold_one_after_the_other_get_what_is_behind_and_give_it_b
     await again.release()
 
 
+async def test_a_reader_whose_channel_was_lost_returns_no_message_of_a_later_reader(
+    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every channel numbers its deliveries from 1."""
+    monkeypatch.setattr(peeking, "TOGETHER", 0.0)
+    client, other = await rabbit.connect(), await rabbit.connect()
+    await client.declare(queue(ORDERS))
+    await published(client, message(ORDERS, b"old"))
+    first = await client.peek(ORDERS, 1)
+    rabbit.operate("DELETE", "queues", ORDERS)
+    missing = await client.peek(ORDERS, 1)  # the broker closes the channel
+    assert bodies(missing) == []
+    await missing.release()
+    await other.declare(queue(ORDERS))
+    await published(client, message(ORDERS, b"new"))
+    second = await client.peek(ORDERS, 1)
+    await first.release()
+    assert (bodies(second), bodies(await client.peek(ORDERS, 1))) == ([b"new"], [])
+    await second.release()
+
+
 async def test_what_was_acknowledged_while_held_is_gone_when_it_is_released(rabbit: Rabbit) -> None:
     client = await rabbit.connect()
     await client.declare(queue(ORDERS, limit=1_000_000))
@@ -378,9 +399,10 @@ async def test_the_server_says_what_it_is_and_so_what_priorities_mean(rabbit: Ra
     assert client.priorities is None
     await client.open()
     assert isinstance(client, AmqpBroker)
-    assert client.server is not None
-    assert client.server.product == "RabbitMQ"
-    major = int(client.server.version.split(".")[0])
+    assert client._consuming.connection is not None
+    server = client._consuming.connection.server_properties
+    assert server["product"] == "RabbitMQ"
+    major = int(server["version"].split(".")[0])
     assert client.priorities is (Priorities.IGNORED if major < 4 else Priorities.TWO_LEVELS)
 
 

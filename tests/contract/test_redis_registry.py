@@ -76,7 +76,6 @@ async def assert_away(registry: Registry, generation: int) -> None:
 
 async def test_redis_killed_is_away_at_once_and_back_it_works(fault_redis: RedisServer) -> None:
     registry = RedisRegistry(fault_redis.url, "test", ttl_ms=10_000)
-    await registry.open()
     try:
         generation = await registry.register(instance())
         watch = asyncio.ensure_future(registry.changed((await registry.snapshot()).revision, 90))
@@ -444,7 +443,7 @@ async def test_a_thousand_changes_a_second_keep_no_watcher_busy(rig: RegistryOn)
 async def test_many_instances_are_watched_without_a_connection_that_waits(
     rig: RegistryOn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.redis.watch.MANY", 0)
+    monkeypatch.setattr("meshq.adapters.redis.picture.MANY", 0)
     owner, reader = await rig.connect(), await rig.connect()
     await owner.register(instance("a", ttl_ms=60_000))
     before = await reader.snapshot()

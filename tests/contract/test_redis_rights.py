@@ -24,7 +24,17 @@ from meshq.core.names import OPERATOR, BadName
 from meshq.core.policy import Policy
 from meshq.core.reports import Report
 from meshq.core.subscription_parsing import parse_short
-from meshq.ports import LastTry, NotAllowed, Once, OnceState, RegistryAway, RequestRecord, StoreAway
+from meshq.ports import (
+    BEGINNING,
+    Announced,
+    LastTry,
+    NotAllowed,
+    Once,
+    OnceState,
+    RegistryAway,
+    RequestRecord,
+    StoreAway,
+)
 from tests.contract.redis_rigs import RegistryOn
 from tests.contract.registry_rigs import DOWN_WITHIN, LONG_MS, PROMPTLY, SECOND, TTL_MS, instance, only
 from tests.contract.store_rigs import LONG, PATIENCE
@@ -86,9 +96,9 @@ async def test_a_service_needs_no_more(users: Rig) -> None:
             assert await registry.pause("orders", "a", "its own", None, generation)
             assert await registry.resume("orders", "a", generation)
             assert await registry.renew("orders", "a", generation, Load(1, 2), Report(slots=2)) is not None
-            after, _ = await control.woken("", 0)
-            await callers.wake(["orders.v2"])
-            assert (await control.woken(after, 5))[1] == ("orders.v2",)
+            after, _ = await control.announced(Announced.WAKES, "", 0)
+            await callers.announce(Announced.WAKES, ["orders.v2"])
+            assert (await control.announced(Announced.WAKES, after, 5))[1] == ("orders.v2",)
             assert list(await control.callers("orders")) == [(2, "shop")]
             assert [each.report for each in await control.reports()] == [Report(slots=2)]
             await registry.subscriptions("orders", [PAID])
@@ -96,12 +106,12 @@ async def test_a_service_needs_no_more(users: Rig) -> None:
             assert await registry.unsubscribed("orders", PAID)
             await registry.keep_copied("orders", "meshq.orders.v2.on.paid", {"meshq.log.paid.v1": 7})
             assert len(await control.reports()) == 2
-            await control.tell_answers("[1]")
-            assert (await control.answers("", 0))[1] == "[1]"
-            await control.permit(["a"])
-            assert await registry.permits() == ("a",)
+            await control.announce(Announced.ANSWERS, ["[1]"])
+            assert (await control.announced(Announced.ANSWERS, BEGINNING, 0))[1] == ("[1]",)
+            await control.announce(Announced.PERMITS, ["a"])
+            assert (await registry.announced(Announced.PERMITS, BEGINNING, 0))[1] == ("a",)
             with pytest.raises(NotAllowed):
-                await registry.permit(["b"])
+                await registry.announce(Announced.PERMITS, ["b"])
             seen = await callers.snapshot()
             assert (only(seen).state, only(seen).load, list(seen.policies)) == (State.READY, Load(1, 2), ["orders"])
             assert await control.pause("orders", "a", "an operator", None, None)
@@ -302,7 +312,7 @@ async def test_what_a_service_writes_takes_no_memory_of_others(users: Rig) -> No
             await patiently(partial(registry.called, "shop", ["orders.v2"]))
             assert len(await patiently(partial(control.callers, "orders"))) == 1
             await patiently(control.reports)
-            await patiently(partial(control.woken, "", 0.01))
+            await patiently(partial(control.announced, Announced.WAKES, "", 0.01))
 
         with redis.Redis.from_url(users.of("evil")) as evil:
             evil.sadd(keys.services, "evil")
@@ -311,7 +321,7 @@ async def test_what_a_service_writes_takes_no_memory_of_others(users: Rig) -> No
             evil.hset(reports, mapping=many)  # type: ignore[arg-type]
             evil.hset(keys.callers("orders")[0], mapping=many)  # type: ignore[arg-type]
             evil.zadd(unsaid, many)
-            for key in (keys.log, keys.wakes):
+            for key in (keys.log, keys.announced[Announced.WAKES]):
                 evil.xadd(key, {"topics": large})
             tracemalloc.start()
             try:

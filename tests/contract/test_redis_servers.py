@@ -2,6 +2,7 @@
 `make contract`."""
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -11,15 +12,17 @@ import redis
 
 from meshq.adapters import choose
 from meshq.adapters.clock import SystemClock
+from meshq.adapters.redis.connecting import Sentinels
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
+from meshq.adapters.redis.url import parse
 from meshq.adapters.tls import Renewed
 from meshq.core.idempotency import Key
 from meshq.core.instances import Load, State
 from meshq.core.names import OPERATOR
 from meshq.core.policy import Policy
 from meshq.core.reports import Report
-from meshq.ports import Once, OnceState, Registry, RegistryAway, RequestRecord, Store, StoreAway
+from meshq.ports import Announced, Once, OnceState, Registry, RegistryAway, RequestRecord, Store, StoreAway
 from tests.contract.broker_rigs import eventually
 from tests.contract.registry_rigs import PROMPTLY, instance, only, waiting
 from tests.contract.store_rigs import LONG, PATIENCE
@@ -58,11 +61,11 @@ async def live(registry: Registry, store: Store) -> None:
     await registry.called("shop", ["orders.v2", "service-1.v2"])
     assert list(await registry.callers("orders")) == [(2, "shop")]
     assert await registry.pause("orders", "a", "by hand", None, None)
-    after, _ = await registry.woken("", 0)
+    after, _ = await registry.announced(Announced.WAKES, "", 0)
     assert await registry.renew("orders", "a", generation, Load(1, 2), Report(slots=2)) is not None
     assert [each.report for each in await registry.reports()] == [Report(slots=2)]
-    await registry.wake(["stock.v1"])
-    assert (await registry.woken(after, 5))[1] == ("stock.v1",)
+    await registry.announce(Announced.WAKES, ["stock.v1"])
+    assert (await registry.announced(Announced.WAKES, after, 5))[1] == ("stock.v1",)
     picture = await registry.snapshot()
     assert (only(picture).state, only(picture).load) == (State.PAUSED, Load(1, 2))
     assert len(picture.services) == 21
@@ -198,6 +201,23 @@ async def test_sentinels_that_are_gone_cost_nothing(redis_sentinel: Sentinel) ->
     async with both(url) as (registry, _):
         async with asyncio.timeout(20):
             await registry.snapshot()
+
+
+async def test_a_question_to_sentinels_that_is_cancelled_at_any_step_leaves_no_connection(
+    redis_sentinel: Sentinel,
+) -> None:
+    """Slow Sentinels are cancelled whenever another has answered. A connection that stays open fails this test with a
+    ResourceWarning, at the latest when the event loop closes."""
+    sentinels = Sentinels(parse(redis_sentinel.url), PATIENCE, None)
+    for turns in itertools.count():
+        asking = asyncio.create_task(sentinels.discover_master(MASTER))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        cancelled = asking.cancel()
+        await asyncio.wait([asking])
+        if not cancelled:
+            break
+    assert asking.result() == ("127.0.0.1", redis_sentinel.master.port)
 
 
 async def test_one_password_for_all_need_be_given_once(

@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.instances import Load, State
 from meshq.core.reports import Calls, Report, Reported, Unready, Work
-from meshq.ports import Registry
+from meshq.ports import BEGINNING, Announced, Registry
 from tests.contract.redis_rigs import RegistryOn
 from tests.contract.registry_rigs import DOWN_WITHIN, LONG_MS, LONGER, PROMPTLY, SLOW_MS, RegistryRig, instance
 from tests.users import limited
@@ -145,24 +145,26 @@ async def test_how_far_a_replay_is_stays_known_when_nobody_is_there(registries: 
 async def test_every_watcher_is_told_who_is_to_be_woken(registries: RegistryRig) -> None:
     sidecar = await registries.connect()
     watchers = [await registries.connect() for _ in range(3)]
-    await sidecar.wake(["long.v1"])
-    now = [(await each.woken("", 0))[0] for each in watchers]
-    waiting = [asyncio.ensure_future(each.woken(at, 30)) for each, at in zip(watchers, now, strict=True)]
+    await sidecar.announce(Announced.WAKES, ["long.v1"])
+    now = [(await each.announced(Announced.WAKES, "", 0))[0] for each in watchers]
+    waiting = [
+        asyncio.ensure_future(each.announced(Announced.WAKES, at, 30)) for each, at in zip(watchers, now, strict=True)
+    ]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
     assert not done, "what was before is not told"
-    await sidecar.wake(["orders.v2", "billing.v1"])
+    await sidecar.announce(Announced.WAKES, ["orders.v2", "billing.v1"])
     for _, topics in await asyncio.wait_for(asyncio.gather(*waiting), PROMPTLY):
         assert topics == ("orders.v2", "billing.v1")
 
 
 async def test_who_watches_from_now_on_is_told_what_comes_while_it_waits(registries: RegistryRig) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
-    await sidecar.wake(["long.v1"])
-    waiting = asyncio.ensure_future(watcher.woken("", 30))
+    await sidecar.announce(Announced.WAKES, ["long.v1"])
+    waiting = asyncio.ensure_future(watcher.announced(Announced.WAKES, "", 30))
     done, _ = await asyncio.wait([waiting], timeout=0.2)
     assert not done
     while not waiting.done():  # nobody can tell when it has begun to wait
-        await sidecar.wake(["orders.v2"])
+        await sidecar.announce(Announced.WAKES, ["orders.v2"])
         await asyncio.wait([waiting], timeout=0.2)
     _, topics = waiting.result()
     assert topics == ("orders.v2",)
@@ -170,47 +172,47 @@ async def test_who_watches_from_now_on_is_told_what_comes_while_it_waits(registr
 
 async def test_what_came_between_two_looks_is_told_once_each(registries: RegistryRig) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
-    at, topics = await watcher.woken("", 0)
+    at, topics = await watcher.announced(Announced.WAKES, "", 0)
     assert topics == ()
     for topic in ("orders.v2", "billing.v1", "orders.v2"):
-        await sidecar.wake([topic])
-    at, topics = await watcher.woken(at, 0)
+        await sidecar.announce(Announced.WAKES, [topic])
+    at, topics = await watcher.announced(Announced.WAKES, at, 0)
     assert topics == ("orders.v2", "billing.v1")
-    assert (await watcher.woken(at, 0.01)) == (at, ())
-    await sidecar.wake(["stock.v1"])
-    at, topics = await watcher.woken(at, 30)
+    assert (await watcher.announced(Announced.WAKES, at, 0.01)) == (at, ())
+    await sidecar.announce(Announced.WAKES, ["stock.v1"])
+    at, topics = await watcher.announced(Announced.WAKES, at, 30)
     assert topics == ("stock.v1",)
 
 
 async def test_what_was_decided_last_is_told_to_who_follows(registries: RegistryRig) -> None:
     first, second = await registries.connect(), await registries.connect()
-    assert (await second.answers("", 0))[1] == ""
+    assert (await second.announced(Announced.ANSWERS, BEGINNING, 0))[1] == ()
     for text in ("[1]", "[2]"):
-        await first.tell_answers(text)
-    at, text = await second.answers("", 0)
-    assert text == "[2]", "also to one that comes later"
-    assert await second.answers(at, 0.01) == (at, "")
-    waiting = asyncio.ensure_future(second.answers(at, 30))
-    await first.tell_answers("[3]")
-    assert (await asyncio.wait_for(waiting, PROMPTLY))[1] == "[3]"
+        await first.announce(Announced.ANSWERS, [text])
+    at, text = await second.announced(Announced.ANSWERS, BEGINNING, 0)
+    assert text == ("[2]",), "also to one that comes later"
+    assert await second.announced(Announced.ANSWERS, at, 0.01) == (at, ())
+    waiting = asyncio.ensure_future(second.announced(Announced.ANSWERS, at, 30))
+    await first.announce(Announced.ANSWERS, ["[3]"])
+    assert (await asyncio.wait_for(waiting, PROMPTLY))[1] == ("[3]",)
 
 
 async def test_what_operators_permit_is_known_to_who_asks(registries: RegistryRig) -> None:
     control, sidecar = await registries.connect(), await registries.connect()
-    assert await sidecar.permits() == ()
-    await control.permit(["a", "b"])
-    await control.permit(["c"])
-    assert await sidecar.permits() == ("a", "b", "c")
+    assert (await sidecar.announced(Announced.PERMITS, BEGINNING, 0))[1] == ()
+    await control.announce(Announced.PERMITS, ["a", "b"])
+    await control.announce(Announced.PERMITS, ["c"])
+    assert (await sidecar.announced(Announced.PERMITS, BEGINNING, 0))[1] == ("a", "b", "c")
 
 
 async def test_only_so_many_are_kept(registries: RegistryRig) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
-    at, _ = await watcher.woken("", 0)
+    at, _ = await watcher.announced(Announced.WAKES, "", 0)
     for n in range(1500):
-        await sidecar.wake([f"s{n}.v1"])
+        await sidecar.announce(Announced.WAKES, [f"s{n}.v1"])
     found: list[str] = []
     while found[-1:] != ["s1499.v1"]:
-        at, topics = await watcher.woken(at, 0)
+        at, topics = await watcher.announced(Announced.WAKES, at, 0)
         found += topics
     assert found[-1000:] == [f"s{n}.v1" for n in range(500, 1500)]
     assert len(found) <= 1200
@@ -219,7 +221,7 @@ async def test_only_so_many_are_kept(registries: RegistryRig) -> None:
 async def test_a_wake_is_no_visible_change(registries: RegistryRig) -> None:
     registry = await registries.connect()
     before = await registry.snapshot()
-    await registry.wake(["orders.v2"])
+    await registry.announce(Announced.WAKES, ["orders.v2"])
     assert await registry.snapshot() == before
 
 

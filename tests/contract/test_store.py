@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from meshq.core.idempotency import MAX_ANSWER, MAX_FIELDS, MAX_RESULT, Keeping, Key
+from meshq.core.idempotency import MAX_ANSWER, MAX_BESIDE_BODY, MAX_RESULT, Keeping, Key
 from meshq.ports import LastTry, Once, OnceState, RequestRecord, Store
 from tests.contract.store_rigs import LONG, SHORT, StoreRig
 
@@ -156,7 +156,7 @@ async def test_after_its_window_a_key_is_new(stores: StoreRig) -> None:
     assert await claim(store, "b", digest="another") == NEW
 
 
-@pytest.mark.parametrize("size", [0, MAX_ANSWER + MAX_FIELDS + 1])
+@pytest.mark.parametrize("size", [0, MAX_ANSWER + MAX_BESIDE_BODY + 1])
 async def test_of_an_answer_that_cannot_be_kept_the_status_is(stores: StoreRig, size: int) -> None:
     store = await stores.connect()
     await claim(store, "a")
@@ -167,7 +167,7 @@ async def test_of_an_answer_that_cannot_be_kept_the_status_is(stores: StoreRig, 
 
 async def test_the_largest_answer_is_kept(stores: StoreRig) -> None:
     store = await stores.connect()
-    largest = random.Random(1).randbytes(MAX_ANSWER + MAX_FIELDS)
+    largest = random.Random(1).randbytes(MAX_ANSWER + MAX_BESIDE_BODY)
     await claim(store, "a")
     await answered(store, "a", largest)
     assert await claim(store, "b") == done(largest)
@@ -331,7 +331,7 @@ async def test_beyond_the_bound_nothing_is_known_after_the_result(stores: StoreR
 
 async def test_the_largest_result_is_kept_and_of_a_larger_one_the_status(stores: StoreRig) -> None:
     store = await stores.connect()
-    largest = random.Random(1).randbytes(MAX_RESULT + MAX_FIELDS)
+    largest = random.Random(1).randbytes(MAX_RESULT + MAX_BESIDE_BODY)
     await store.completed("shop", "r1", "orders", largest, 200)
     await store.completed("shop", "r2", "orders", largest + b"x", 201)
     assert await store.request("shop", "r1") == RequestRecord(largest, "orders")

@@ -5,6 +5,7 @@ from typing import Any
 
 from meshq.core.http import HttpResponse, header
 from meshq.core.topology import dead_queue, partition_queue, subscription_queue
+from meshq.tasks import Tasks
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.subscriptions.subscriptions import MAX_SUBSCRIPTIONS
 from tests.contract.broker_rigs import BrokerRig, eventually
@@ -18,7 +19,7 @@ QUEUE = subscription_queue("shop.v1", "settled")
 async def ask(member: Member, method: str, name: str = "", body: Any = None, listens: bool = True) -> HttpResponse:
     path = f"/v1/subscriptions/{name}" if name else "/v1/subscriptions"
     exchange = OneExchange(method, path, [], None if body is None else json.dumps(body).encode())
-    SubscriptionsApi(member.subscriptions, member.leftovers, listens=listens).handle(
+    SubscriptionsApi(member.subscriptions, member.leftovers, Tasks(), listens=listens).handle(
         exchange, exchange.carried, path.encode()
     )
     return await exchange.answer()

@@ -21,8 +21,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
-from meshq.scaling import settings
-from meshq.scaling.app import SignalsPorts, SignalsServer
+from meshq.scaling.app import SignalsPorts, SignalsServer, read_settings
 from meshq.settings import BadSettings
 from tests.e2e.pods import PATIENCE, Answer, ask, environment
 from tests.keda_stubs import PROTO, generate
@@ -266,7 +265,7 @@ def signals(log: Path, **settings: str) -> Iterator[Signals]:
 @contextmanager
 def in_a_thread(environment: Mapping[str, str], access: ServiceAccount) -> Iterator[SignalsPorts]:
     """A server with these settings, in a cluster that it reaches so: what a process outside of a pod cannot be given."""
-    server = SignalsServer(settings.read(environment), SystemClock(), environment, lambda _: Kubernetes(access))
+    server = SignalsServer(read_settings(environment), SystemClock(), environment, lambda _: Kubernetes(access))
     started = Future[tuple[SignalsPorts, asyncio.AbstractEventLoop, asyncio.Event]]()
 
     async def serve() -> None:

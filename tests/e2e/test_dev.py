@@ -293,6 +293,7 @@ def test_a_killed_run_takes_its_apps_along_and_can_be_started_again(tmp_path: Pa
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
+@pytest.mark.long
 def test_on_a_real_broker(tmp_path: Path, broker_url: str, redis_url: str, rabbitmq: Any) -> None:
     first = free_ports()
     write_mesh(

@@ -87,6 +87,7 @@ def _is_idle(dev: Dev) -> bool:
     return (scaled["replicas"], scaled["leaving"]) == (0, 0) and len(steps(dev)) > 1
 
 
+@pytest.mark.long
 def test_a_burst_wakes_an_app_grows_it_and_leaves_nothing_behind(tmp_path: Path) -> None:
     scale = {"max": 4, "wait": "1s", "lead": "1s", "idle": "2s", "stabilization": "2s"}
     folder = tmp_path / "mesh"

@@ -12,8 +12,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
 from meshq.core.instances import EMPTY, Instance, Snapshot, State
 from meshq.scaling.app import instances
-from meshq.scaling.direct.deployments import DirectScaler, ScaledDeployment
-from meshq.scaling.direct.drains import Drains
+from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
 from tests.e2e.pods import Mesh, mesh
 from tests.kube_api import KubeApi, serving
 from tests.servers.processes import wait_for
@@ -70,7 +69,6 @@ def test_a_replica_goes_when_its_message_is_done(world: Mesh, tmp_path: Path) ->
     with serving(api, tmp_path) as access, asyncio.Runner() as runner:
         kubernetes = runner.run(_made(access))
         shop = Scaling(world, kubernetes)
-        runner.run(shop.registry.open())
 
         def until(holds: Callable[[], object], what: str) -> None:
             def looked() -> object:

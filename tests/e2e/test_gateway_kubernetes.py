@@ -135,7 +135,7 @@ def test_objects_lead_requests_and_learn_in_their_status_what_became_of_them(
     async def shown() -> str:
         _, writer = await within(asyncio.open_connection(LOOPBACK, secure, ssl=trust, server_hostname="shop.example"))
         found = writer.get_extra_info("peercert")
-        writer.close()
+        writer.transport.abort()  # `close` would leave a TLS goodbye to wait for
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
     async def scene() -> None:

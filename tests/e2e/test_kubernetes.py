@@ -30,10 +30,11 @@ from meshq.cli.main import app
 from meshq.core.names import OPERATOR
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.kube.inject import inject
-from meshq.kube.install import CHART, BadValues, manifests
+from meshq.kube.install import CHART, manifests
 from meshq.kube.pod import SidecarChoice
 from meshq.kube.webhook import OwnCertificate, Webhook
 from meshq.ports import Clock
+from meshq.settings import BadSettings
 from tests.e2e.nodes import Containers, Processes
 from tests.e2e.pods import ask
 from tests.servers.docker import own_image, servers_by_name
@@ -112,7 +113,7 @@ def test_the_chart_makes_what_install_prints(name: str) -> None:
     ],
 )
 def test_both_refuse_wrong_values(values: dict[str, Any], said: str) -> None:
-    with pytest.raises(BadValues, match=said) as refused:
+    with pytest.raises(BadSettings, match=said) as refused:
         manifests("meshq", values)
     assert "secret@" not in str(refused.value)
     made = templated(values)

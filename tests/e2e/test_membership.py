@@ -56,7 +56,6 @@ def self_of(sidecar: Sidecar) -> dict[str, Any]:
 def operator(world: Mesh, work: Callable[[Registry], Awaitable[T]]) -> T:
     async def inside() -> T:
         registry = choose.registry(world.registry_url, "default", SystemClock())
-        await registry.open()
         try:
             return await work(registry)
         finally:

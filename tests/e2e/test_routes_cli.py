@@ -199,6 +199,7 @@ def a_container_registers(desk: Desk, control: str, token: str) -> None:
     assert desk.json("instances", "mailer") == []
 
 
+@pytest.mark.long
 def test_a_container_registers_in_a_dev_mesh(embedded: Scene) -> None:
     token = embedded.desk.good("control", "token", "mailer").strip()
     secret = embedded.dev.folder / ".meshq" / "control.secret"

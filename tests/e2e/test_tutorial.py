@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from tests.documents import code_blocks
 from tests.e2e.dev_mesh import DEADLINE_SECONDS, ROOT, environment, free_ports, running
 from tests.e2e.example_mesh import PATH, on_ports_of_its_own
@@ -41,6 +43,7 @@ def printed(command: str, folder: Path) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.long
 def test_every_command_prints_what_the_page_says(tmp_path: Path) -> None:
     first = free_ports()
     with ExitStack() as first_terminal:

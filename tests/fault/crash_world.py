@@ -160,7 +160,7 @@ class Process:
     def settled(self) -> bool:
         """Nothing is on its way out of it."""
         spooled = self.spool is not None and self.spool.waiting
-        return not (spooled or len(self.handover) or len(self.caller.waited) or len(self.receiver.settler))
+        return not (spooled or len(self.handover) or len(self.caller.waited) or len(self.receiver.settler._moves))
 
 
 def immortal() -> Fuse:

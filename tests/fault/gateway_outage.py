@@ -6,18 +6,18 @@ import os
 import resource
 import threading
 from collections import Counter
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from meshq.messaging.waited import MAX_WAITING
-from tests.e2e.pods import PATIENCE, App, ask, mesh
+from tests.e2e.pods import PATIENCE, ask, mesh
 from tests.http_tools import connected
-from tests.servers.processes import ServerProcess, free_port, listening, wait_for
+from tests.servers.nginx import nginx
+from tests.servers.processes import wait_for
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
@@ -35,14 +35,6 @@ routes: [{{rules: [{{timeouts: {{request: 15m}}, backendRefs: [orders]}}]}}]
 """
 WARM = 20 * RATE
 """So many answers come before the outage: then the gateway has remembered as many messages as it ever will."""
-NGINX = """
-error_log stderr; pid nginx.pid; daemon off; master_process off;
-events {{ worker_connections 4096; }}
-http {{
-  access_log off; client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
-  server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{app}; }} }}
-}}
-"""
 MEGABYTE = 2**20
 
 
@@ -94,20 +86,6 @@ class Rush:
         return f"{statuses}; the longest took {max(f.seconds for f in self.fates):.1f} s, the longest refusal {refused:.2f} s"
 
 
-@contextmanager
-def nginx(app: App, folder: Path) -> Iterator[int]:
-    """Before this app; its port."""
-    port = free_port()
-    (folder / "nginx.conf").write_text(NGINX.format(port=port, app=app.port))
-    server = ServerProcess(["nginx", "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder)
-    server.start()
-    try:
-        wait_for(lambda: listening(port), PATIENCE, "nginx")
-        yield port
-    finally:
-        server.stop()
-
-
 def test_each_request_is_answered_once_or_refused(broker_url: str, redis_url: str, tmp_path: Path) -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -118,7 +96,7 @@ def test_each_request_is_answered_once_or_refused(broker_url: str, redis_url: st
         wait_for(lambda: ask(gateway.port, "/").status == 200, PATIENCE, "the first answer")
         rush = Rush(gateway.port)
         rushes, direct = [rush], found.app("direct").wait_ready()
-        rushes.append(Rush(stack.enter_context(nginx(direct, tmp_path))))
+        rushes.append(Rush(stack.enter_context(nginx(direct.port, tmp_path)).port))
         threads = stack.enter_context(ThreadPoolExecutor(len(rushes)))
         running = [threads.submit(each.run) for each in rushes]
         try:

@@ -38,7 +38,7 @@ READERS = {
     "meshq/settings/servers.py": ("control", "signals"),
     "meshq/control/": ("control",),
     "meshq/cli/control.py": ("control",),
-    "meshq/cli/gateway.py": (),  # it reads all settings of a sidecar
+    "meshq/cli/programs.py": (),  # a gateway reads all settings of a sidecar
     "meshq/scaling/": ("signals",),
     "meshq/sdk/": ("SDK",),
     "meshq/cli/": ("command line",),
@@ -58,6 +58,7 @@ KINDS = {
     Address: "service",
     EventAddress: "event",
     Subscription: "subscription",
+    meshfile.App: "app",
     ScalingPolicy: "map, see below",
 }
 
@@ -194,7 +195,7 @@ def settings_page() -> str:
 
 def mesh_yaml_page() -> str:
     return MESH_YAML_PAGE.format(
-        head=_keys(meshfile.MeshHead),
+        head=_keys(meshfile.MeshFile),
         app=_keys(meshfile.App),
         scale=_scale_keys(),
         least=meshfile.LEAST.rstrip(),

@@ -120,8 +120,7 @@ def test_a_header_is_read_as_pika_reads_it(given_properties: BasicProperties, ch
     assert frame is not None
     kind, read_channel, start, end = frame
     assert (kind, read_channel, end + 1) == (frames.FRAME_HEADER, channel, len(wire))
-    read_size, read = frames.read_header(wire[start:end])
-    assert read_size == size
+    read = frames.read_header(wire[start:end])
     assert frames.has_headers(wire[start:end]) == (given_properties.headers is not None)
     _, theirs = pika.frame.decode_frame(wire)
     p = theirs.properties
@@ -171,7 +170,7 @@ def test_frames_are_found_one_after_the_other(content: list[tuple[int, bytes]], 
 def test_garbage_is_an_index_error_or_something_short(garbage: bytes, header: bytes) -> None:
     for payload in (garbage, header):
         with suppress(IndexError):
-            _, read = frames.read_header(payload)
+            read = frames.read_header(payload)
             # What was read can be written: a text that was not UTF-8 has not grown by it.
             assert all(len(frames.short(text)) <= 256 for text in read if isinstance(text, str))
         with suppress(IndexError):

@@ -323,7 +323,7 @@ def test_whatever_is_delayed_comes_once_and_when_it_is_due(steps: list[tuple[str
             else:
                 clock.advance(amount)
             for _ in range(topology.DELAY_LEVELS):  # what leaves one level late leaves the next at once
-                hub.tick()
+                hub.turns.tick()
                 for _ in range(4):
                     await turn()
             assert Counter(number for number, _ in came) == Counter(

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from meshq.core.cloudevents import Defaults, from_binary, from_structured, read_batch
 from meshq.core.errors import Refused
+from meshq.core.maps import BadMap
 from meshq.core.message import Request, decode, encode_request
 from meshq.core.names import BadName, EventAddress, parse_event
-from meshq.core.subscription_parsing import BadSubscription, parse, parse_list, parse_pattern
+from meshq.core.subscription_parsing import parse, parse_list, parse_pattern
 from meshq.core.subscriptions import Mode, Pattern, Subscription
 from meshq.core.topology import event_key
 from tests.topic_keys import matches
@@ -165,7 +166,7 @@ def test_a_subscription_reads_as_it_is_written(subscription: Subscription) -> No
 
 @given(JSON | st.dictionaries(st.sampled_from(["name", "event", "events", "path", "mode", "filter", "from"]), JSON))
 def test_any_value_is_a_subscription_or_says_why_not(value: Any) -> None:
-    with suppress(BadSubscription):
+    with suppress(BadMap):
         parse(value)
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from meshq.adapters.http.field_blocks import FieldDecoder, encode
 from meshq.adapters.http.frames import ClientFault
 from meshq.adapters.http.request import HEAD_END, Limits, MalformedRequest, RequestHead, parse_fields, parse_head
-from meshq.core.http import Headers
+from meshq.core.http import Headers, controls
 
 KNOWN = [b":method", b":path", b"accept", b"cookie", b"content-length", b"set-cookie", b"x-a", b"x-" + b"b" * 200]
 FIELDS = st.lists(
@@ -27,10 +27,15 @@ def test_headers_are_read_as_they_were_written(headers: list[tuple[Headers, bool
         assert decoder.decode(encoder.encode(fields, huffman)) == fields
 
 
-@given(st.sampled_from([b"200", b"404", b"418"]), FIELDS)
-def test_answers_are_read_by_others(status: bytes, fields: Headers) -> None:
-    told = [(b":status", status), *fields]
-    assert list(Decoder().decode(encode(told), raw=True)) == told
+@given(st.sampled_from([200, 404, 418]), FIELDS, st.sampled_from([b"0", b"9" * 200]))
+def test_answers_are_read_by_others(status: int, fields: Headers, length: bytes) -> None:
+    block = encode(status, fields, length)
+    told = [(name, value.strip(b" \t")) for name, value in fields if name != b"content-length"]
+    if any(name.startswith(b":") or controls(value) for name, value in told):
+        assert block is None
+    else:
+        assert block is not None
+        assert Decoder().decode(block, raw=True) == [(b":status", b"%d" % status), *told, (b"content-length", length)]
 
 
 @given(

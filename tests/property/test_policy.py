@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshq.core.maps import BadMap
 from meshq.core.names import RESERVED
 from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.policy_parsing import KEYS, BadPolicy, parse_policy, policy_as_json
+from meshq.core.policy_parsing import KEYS, parse_policy, policy_as_json
 from meshq.core.routing import DRAWS, Shares
 
 majors = st.integers(0, 2**31 - 1)
@@ -79,7 +80,7 @@ def test_anything_is_a_policy_or_has_its_faults_named(data: object) -> None:
     policy: Policy | None
     try:
         policy = parse_policy("orders", data)
-    except BadPolicy as bad:
+    except BadMap as bad:
         policy, named = None, bad.faults
     if policy is None:
         assert named

@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshq.scaling.simulate.outcomes import Change, reversals
+from meshq.scaling.simulate.runs import Change, reversals
 from meshq.scaling.simulate.traces import BadTrace, Span, Trace, parse
 from tests.bench.scaling.trouble import BadDay, Failing, TroubledCluster
 

@@ -43,12 +43,12 @@ def by_pyright(file: Path, folder: Path) -> set[int]:
     return {each["range"]["start"]["line"] + 1 for each in said["generalDiagnostics"] if each["severity"] == "error"}
 
 
-@pytest.mark.parametrize("check", [by_mypy, by_pyright])
+@pytest.mark.parametrize("check", [by_mypy, pytest.param(by_pyright, marks=pytest.mark.long)])
 def test_what_is_right_passes(check: Check, tmp_path: Path) -> None:
     assert check(RIGHT, tmp_path) == set()
 
 
-@pytest.mark.parametrize("check", [by_mypy, by_pyright])
+@pytest.mark.parametrize("check", [by_mypy, pytest.param(by_pyright, marks=pytest.mark.long)])
 def test_what_is_wrong_is_found(check: Check, tmp_path: Path) -> None:
     lines = WRONG.read_text().splitlines()
     assert check(WRONG, tmp_path) == {at for at, line in enumerate(lines, 1) if line.endswith("# wrong")}

@@ -28,7 +28,7 @@ class Life:
         """Let so much time pass, and everything happen that is due then."""
         self.clock.advance(seconds)
         for _ in range(30):  # what is due may lead to something that is due as well
-            self.hub.tick()
+            self.hub.turns.tick()
             await settle()
             await self.hub.flush()
 

@@ -9,10 +9,10 @@ import yaml
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
-from meshq.control.program import read_settings
+from meshq.control.app import read_settings
 from meshq.core.definitions import differences, user
-from meshq.kube.access import BadMeshAccess, MeshAccess, Passwords, in_cluster, on_broker, on_redis, parse
-from meshq.kube.topology_operator import resources
+from meshq.kube.access import MeshAccess, Passwords, for_topology_operator, in_cluster, on_broker, on_redis, parse
+from meshq.settings import BadSettings
 from tests.kube_schema import faults
 
 FILE: dict[str, Any] = {
@@ -140,7 +140,7 @@ def test_redis_takes_the_passwords_of_both_secrets_while_one_follows_the_other()
 @pytest.mark.parametrize(
     ("other", "said"),
     [
-        ({"services": {}}, "services: name each"),
+        ({"services": {}}, "services: list the services"),
         (
             {"services": {"a": {"calls": ["ordres"]}, "orders": {}}},
             "services.a.calls: there is no service 'ordres' here; did you mean orders?",
@@ -158,14 +158,15 @@ def test_redis_takes_the_passwords_of_both_secrets_while_one_follows_the_other()
         ({"services": {"meshq-control": {}}}, "is the user of the control API"),
         ({"broker": "amqp://ada:secret@rabbit"}, "broker: leave user and password out"),
         ({"registry": "http://x"}, "registry: give a URL that begins with redis://"),
-        ({"network": {"broker": []}}, "else they reach neither"),
+        ({"network": {"broker": []}}, "or pods cannot reach them"),
+        ({"services": {"a": {"namespace": "Back"}}}, "services.a.namespace: 'Back' is not a name"),
         ({"mesh": "My mesh"}, "mesh: 'My mesh' is not a name"),
     ],
 )
 def test_what_is_wrong_is_said_with_its_place(other: dict[str, Any], said: str) -> None:
-    with pytest.raises(BadMeshAccess) as bad:
+    with pytest.raises(BadSettings) as bad:
         access(**other)
-    assert any(said in fault for fault in bad.value.faults), bad.value.faults
+    assert any(said in str(fault) for fault in bad.value.faults), bad.value.faults
     assert "secret" not in str(bad.value)
 
 
@@ -185,7 +186,7 @@ def test_render_prints_for_each_who_reads_it() -> None:
 
 def test_the_topology_operator_makes_the_same_users_with_the_same_rights() -> None:
     """tests/e2e/test_kubernetes.py shows that Kubernetes takes them."""
-    made = resources(access(broker="amqp://rabbit.infra.svc.cluster.local:5672"), PASSWORDS)
+    made = for_topology_operator(access(broker="amqp://rabbit.infra.svc.cluster.local:5672"), PASSWORDS)
     assert {each["metadata"]["namespace"] for each in made} == {"infra"}
     specs = [(each["kind"], each["spec"]) for each in made if each["kind"] != "Secret"]
     assert {spec["rabbitmqClusterReference"]["name"] for _, spec in specs} == {"rabbit"}
@@ -201,7 +202,7 @@ def test_the_topology_operator_makes_the_same_users_with_the_same_rights() -> No
 
 
 def test_the_topology_operator_leaves_the_administrator_of_our_own_rabbitmq_alone() -> None:
-    made = json.dumps(resources(access(broker="amqp://meshq-rabbitmq.meshq"), PASSWORDS))
+    made = json.dumps(for_topology_operator(access(broker="amqp://meshq-rabbitmq.meshq"), PASSWORDS))
     assert "meshq.orders" in made
     assert "meshq.meshq-control" not in made
 

@@ -3,9 +3,13 @@
 import asyncio
 import inspect
 import logging
+import select
+import socket
+import ssl
 import tomllib
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -16,12 +20,15 @@ import pika.connection
 import pika.exceptions
 import pika.frame
 import pytest
+import uvloop
 from pika import spec
-from pika.adapters.asyncio_connection import AsyncioConnection, _AsyncioIOServicesAdapter
+from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.adapters.base_connection import BaseConnection
 
 from meshq.adapters.amqp import frames
+from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.amqp.connection import FastConnection
+from meshq.adapters.clock import SystemClock
 
 SECONDS = 60
 
@@ -41,13 +48,8 @@ def test_pika_is_the_version_that_this_was_written_for() -> None:
         (pika.connection.Connection, "_terminate_stream", ["self", "error"]),
         (BaseConnection, "_adapter_emit_data", ["self", "data"]),
         (BaseConnection, "_proto_connection_lost", ["self", "error"]),
-        (BaseConnection, "_proto_data_received", ["self", "data"]),
-        (
-            _AsyncioIOServicesAdapter,
-            "create_streaming_connection",
-            ["self", "protocol_factory", "sock", "on_done", "ssl_context", "server_hostname"],
-        ),
-        (_AsyncioIOServicesAdapter, "get_native_ioloop", ["self"]),
+        (BaseConnection, "_proto_connection_made", ["self", "transport"]),
+        (BaseConnection, "_proto_eof_received", ["self"]),
     ],
 )
 def test_the_methods_that_are_overridden_and_called_are_there(owner: type, name: str, arguments: list[str]) -> None:
@@ -113,9 +115,9 @@ class Scripted(asyncio.Protocol):
 class Feed:
     """A connection, and what it made of what was fed to it."""
 
-    def __init__(self, connection: FastConnection, closed: "asyncio.Future[BaseException]") -> None:
+    def __init__(self, connection: FastConnection) -> None:
         self.connection = connection
-        self.closed = closed
+        self.closed = connection.closed
         self.seen: list[tuple[Any, ...]] = []
         connection.on_deliver[1] = lambda *what: self.seen.append(("deliver", *what))
         connection.on_return[2] = lambda *what: self.seen.append(("return", *what))
@@ -134,17 +136,13 @@ class Feed:
 async def connected() -> AsyncIterator[Feed]:
     loop = asyncio.get_running_loop()
     server = await loop.create_server(Scripted, "127.0.0.1", 0)
-    opened: asyncio.Future[None] = loop.create_future()
-    closed: asyncio.Future[BaseException] = loop.create_future()
     parameters = pika.ConnectionParameters("127.0.0.1", server.sockets[0].getsockname()[1], heartbeat=60)
-    connection = FastConnection(parameters, lambda: opened.set_result(None), closed.set_result)
     try:
         async with asyncio.timeout(SECONDS):
-            await opened
-            yield Feed(connection, closed)
-            if not closed.done():
-                connection._terminate_stream(pika.exceptions.StreamLostError("the test is over"))
-            await closed
+            connection = await FastConnection.open(parameters)
+            yield Feed(connection)
+            connection.cut()
+            await connection.closed
     finally:
         server.close()
         await server.wait_closed()
@@ -189,7 +187,7 @@ def test_a_stream_is_read_the_same_however_it_is_cut() -> None:
                 (9, False, b""),
             ]
             assert [w[1:] for w in whole if w[0] == "confirm"] == [(5, True, True), (6, False, False)]
-            assert frames.read_header(whole[4][2])[1] == frames.Properties("text/plain", message_id="m1")
+            assert frames.read_header(whole[4][2]) == frames.Properties("text/plain", message_id="m1")
             for at in range(1, len(STREAM)):
                 assert feed.feed(STREAM[:at], STREAM[at:]) == whole
             assert feed.feed(*(STREAM[at : at + 1] for at in range(len(STREAM)))) == whole
@@ -253,7 +251,6 @@ def test_garbage_ends_the_connection_and_nothing_else(garbage: bytes, caplog: py
 
 def test_another_version_is_pikas_to_explain() -> None:
     async def test(cut: int) -> None:
-        loop = asyncio.get_running_loop()
         served: list[asyncio.StreamWriter] = []
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -266,13 +263,10 @@ def test_another_version_is_pikas_to_explain() -> None:
             await writer.wait_closed()
 
         server = await asyncio.start_server(serve, "127.0.0.1", 0)
-        closed: asyncio.Future[BaseException] = loop.create_future()
         parameters = pika.ConnectionParameters("127.0.0.1", server.sockets[0].getsockname()[1])
-        connection = FastConnection(parameters, lambda: None, closed.set_result)
         try:
-            async with asyncio.timeout(SECONDS):
-                assert isinstance(await closed, Exception)
-            assert not connection.is_open
+            with pytest.raises((pika.exceptions.IncompatibleProtocolError, pika.exceptions.ProtocolVersionMismatch)):
+                await FastConnection.open(parameters)
         finally:
             server.close()
             await server.wait_closed()
@@ -321,3 +315,56 @@ def test_a_broker_that_is_silent_for_the_time_of_its_heartbeat_is_given_up() -> 
             assert isinstance(await feed.closed, pika.exceptions.AMQPHeartbeatTimeout)
 
     asyncio.run(test())
+
+
+# --- opening ---------------------------------------------------------------------------------------------------------------------
+
+
+def test_an_address_that_refuses_gives_way_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = socket.getaddrinfo
+
+    def two_addresses(host: str, *more: Any) -> Any:
+        return [found for each in ("::1", "127.0.0.1") for found in resolve(each, *more)]
+
+    async def test() -> None:
+        async with connected() as feed:
+            assert feed.connection.is_open
+
+    monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("scheme", ["amqp", "amqps"])
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_closing_at_any_step_of_the_handshake_with_a_silent_broker_leaves_no_connection(
+    new_loop: Callable[[], asyncio.AbstractEventLoop], scheme: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def resolve_without_a_thread(host: str, port: int, **more: Any) -> Any:
+        return socket.getaddrinfo(host, port, **more)
+
+    async def close_after(turns: int, port: int) -> None:
+        asyncio.get_running_loop().getaddrinfo = resolve_without_a_thread  # type: ignore[method-assign,assignment]
+        tls = partial(ssl.SSLContext, ssl.PROTOCOL_TLS_CLIENT)
+        broker = AmqpBroker(f"{scheme}://127.0.0.1:{port}", name="test", clock=SystemClock(), tls=tls)
+        opening = asyncio.create_task(broker.open())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        opening.cancel()
+        await broker.close()
+
+    def heard_until_the_end(turns: int) -> bytes:
+        heard = b""
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            with asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(close_after(turns, silent.getsockname()[1]))
+            silent.setblocking(False)
+            while select.select([silent], [], [], 0)[0]:
+                with suppress(ConnectionError), silent.accept()[0] as peer:
+                    peer.settimeout(SECONDS)
+                    while more := peer.recv(4096):
+                        heard += more
+        return heard
+
+    heard = [heard_until_the_end(turns) for turns in range(20)]
+    assert (bool(heard[0]), bool(heard[-1])) == (False, True), "the turns span the whole attempt"
+    assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []

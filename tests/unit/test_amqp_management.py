@@ -10,7 +10,7 @@ import pytest
 from meshq.adapters.amqp import management
 from meshq.adapters.amqp.management import Endpoint, RabbitStats
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.core.scaling.counting import Counter, Increase
+from meshq.core.scaling.counting import Counters, Increase
 from meshq.ports import QueueStats
 from tests.servers.rabbitmq import Cluster
 from tests.told_http import Asked, Told, telling
@@ -147,11 +147,11 @@ def test_keda_7180_lost_statistics_that_look_like_nothing_are_noticed() -> None:
         {"ack": 520, "publish": 520},
         {"ack": 527, "publish": 527},
     ]
-    counter = Counter()
+    counter = Counters()
     left: list[Increase | None] = []
     for at, stats in enumerate(looks):
         found = only(**empty, **({} if stats is None else {"message_stats": stats}))
-        left.append(counter.read(5.0 * at, found.done))
+        left.append(counter.read(5.0 * at, None if found.done is None else {"q": found.done}))
     assert [each and (each.amount, each.whole) for each in left] == [
         None, (10.0, True), (0.0, False), (0.0, False), (7.0, True),
     ]  # fmt: skip

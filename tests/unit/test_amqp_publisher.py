@@ -190,16 +190,13 @@ async def stage() -> AsyncIterator[Stage]:
         return brokers[-1]
 
     server = await loop.create_server(accept, "127.0.0.1", 0)
-    opened: asyncio.Future[None] = loop.create_future()
-    closed: asyncio.Future[BaseException] = loop.create_future()
     parameters = pika.ConnectionParameters("127.0.0.1", server.sockets[0].getsockname()[1])
-    connection = FastConnection(parameters, lambda: opened.set_result(None), closed.set_result)
+    connection = await FastConnection.open(parameters)
     clock, unroutable, unconfirmed, ready = Clock(), list[str](), list[str](), asyncio.Event()
     publisher = Publisher("orders", "orders-1", clock, unroutable.append, unconfirmed.append)
     assert not publisher.able
     try:
         async with asyncio.timeout(SECONDS):
-            await opened
             session = loop.create_task(publisher.session(connection, ready.set))
             await ready.wait()
         yield Stage(connection, brokers[0], publisher, clock, unroutable, unconfirmed, session)
@@ -207,7 +204,7 @@ async def stage() -> AsyncIterator[Stage]:
         if connection.is_open:
             connection.close()
         async with asyncio.timeout(SECONDS):
-            await closed
+            await connection.closed
             await asyncio.wait((session,))
         server.close()
         await server.wait_closed()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.adapters.amqp.broker import BrokerProduct, read_server
+from meshq.adapters.amqp.broker import priorities_of
 from meshq.ports import Priorities
 
 
@@ -26,14 +26,14 @@ from meshq.ports import Priorities
     ],
 )
 def test_what_priorities_mean_to_a_version(version: str, priorities: Priorities) -> None:
-    assert read_server({"product": "RabbitMQ", "version": version}).priorities is priorities
+    assert priorities_of({"product": "RabbitMQ", "version": version}) is priorities
 
 
 def test_another_product_promises_nothing() -> None:
-    assert BrokerProduct("LavinMQ", "5.1").priorities is Priorities.IGNORED
+    assert priorities_of({"product": "LavinMQ", "version": "5.1"}) is Priorities.IGNORED
 
 
 def test_what_a_server_says_of_itself_is_read_whatever_it_is() -> None:
-    assert read_server({"product": b"RabbitMQ", "version": "4.0.5"}) == BrokerProduct("RabbitMQ", "4.0.5")
-    assert read_server({}) == BrokerProduct("", "")
-    assert read_server({"product": 7, "version": None}) == BrokerProduct("", "")
+    assert priorities_of({"product": b"RabbitMQ", "version": "4.0.5"}) is Priorities.TWO_LEVELS
+    assert priorities_of({}) is Priorities.IGNORED
+    assert priorities_of({"product": 7, "version": None}) is Priorities.IGNORED

@@ -5,12 +5,6 @@ import ssl
 
 import pika.exceptions
 import pytest
-from pika.adapters.utils.connection_workflow import (
-    AMQPConnectionWorkflowFailed,
-    AMQPConnectorAMQPHandshakeError,
-    AMQPConnectorSocketConnectError,
-    AMQPConnectorStackTimeout,
-)
 
 from meshq.adapters.amqp.url import AmqpUrl, explain, parse
 
@@ -51,19 +45,11 @@ def test_what_is_no_url_is_said_without_the_password(text: str) -> None:
     ("error", "says"),
     [
         (pika.exceptions.ProbableAuthenticationError("x"), "refuses the user 'orders'"),
-        (
-            AMQPConnectorAMQPHandshakeError(pika.exceptions.ProbableAuthenticationError("x")),
-            "refuses the user 'orders'",
-        ),
         (pika.exceptions.ProbableAccessDeniedError("x"), "may not use virtual host 'shop'"),
         (pika.exceptions.IncompatibleProtocolError("x"), "does not speak AMQP 0-9-1"),
-        (AMQPConnectorSocketConnectError(ConnectionRefusedError()), "nothing listens on rabbit-0:5672"),
-        (
-            AMQPConnectionWorkflowFailed([TimeoutError(), AMQPConnectorSocketConnectError(ConnectionRefusedError())]),
-            "nothing listens",
-        ),
-        (AMQPConnectionWorkflowFailed([AMQPConnectorStackTimeout("x")]), "does not answer"),
-        (AMQPConnectorSocketConnectError(TimeoutError()), "does not answer"),
+        (pika.exceptions.ConnectionOpenAborted(), "accepts connections but does not answer"),
+        (ConnectionRefusedError(), "nothing listens on rabbit-0:5672"),
+        (TimeoutError(), "does not answer"),
         (socket.gaierror(-2, "x"), "'rabbit-0' is unknown"),
         (ssl.SSLError(1, "WRONG_VERSION_NUMBER"), "TLS with the broker at rabbit-0:5672 failed"),
         (

@@ -16,6 +16,8 @@ from tests.bench.scaling.report import Study
 from tests.bench.scaling.verdicts import Pair, losses, verdict
 from tests.unit.test_simulate_report import small
 
+pytestmark = pytest.mark.long  # the laboratory is no part of the product
+
 # --- traces ---------------------------------------------------------------------------------------------------------------------
 
 

@@ -18,9 +18,10 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
 from meshq import __version__
-from meshq.cli import asking, tables, writing
+from meshq.cli import asking, show, tables
 from meshq.cli.examples import EXAMPLES
 from meshq.cli.main import app
+from meshq.cli.show import Format
 from meshq.control.tokens import Tokens
 from meshq.core.units import counted
 from meshq.dev.meshfile import LEAST
@@ -315,7 +316,7 @@ QUEUES = [
 
 
 def shown(table: tables.Table) -> list[str]:
-    return [line.rstrip() for line in str(writing.as_text(table)).splitlines()]
+    return [line.rstrip() for line in str(show.as_text(table)).splitlines()]
 
 
 def test_a_table_of_services() -> None:
@@ -366,7 +367,7 @@ def test_colour_only_where_it_tells() -> None:
     assert [cell.style for cell in abandoned] == [""] * 5 + ["red"] + [""] * 4
     assert {cell.style for cell in lost} == {""}
     written = io.StringIO()
-    Console(file=written, force_terminal=True, color_system="standard").print(writing.as_text(tables.queues(QUEUES)))
+    Console(file=written, force_terminal=True, color_system="standard").print(show.as_text(tables.queues(QUEUES)))
     assert "\033[31m" in written.getvalue()
 
 
@@ -377,27 +378,25 @@ def test_colour_only_where_it_tells() -> None:
 def test_nothing_to_show_is_said(
     as_table: Callable[[Any], tables.Table], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    writing.show([], as_table, "table")
+    show.write([], as_table, Format.TABLE)
     captured = capsys.readouterr()
     assert captured.out == ""
     assert captured.err.startswith(said)
 
 
 def test_json_and_yaml_are_the_body_itself(capsys: pytest.CaptureFixture[str]) -> None:
-    writing.show(QUEUES, tables.queues, "json")
+    show.write(QUEUES, tables.queues, Format.JSON)
     assert json.loads(capsys.readouterr().out) == QUEUES
-    writing.show(QUEUES, tables.queues, "yaml")
+    show.write(QUEUES, tables.queues, Format.YAML)
     assert YAML(typ="safe").load(capsys.readouterr().out) == QUEUES
 
 
 def test_watching_repeats_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
-    waits = iter([None, None])
+    def bodies() -> Iterator[Any]:
+        yield from [SERVICES] * 3
+        raise KeyboardInterrupt
 
-    def wait() -> None:
-        if next(waits, "over") == "over":
-            raise KeyboardInterrupt
-
-    writing.watch(lambda: SERVICES, tables.services, "json", wait)
+    show.show(bodies(), tables.services, Format.JSON, True)
     lines = capsys.readouterr().out.splitlines()
     assert [json.loads(line) for line in lines] == [SERVICES] * 3
 

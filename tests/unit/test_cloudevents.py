@@ -114,7 +114,7 @@ def test_the_content_type_says_the_mode(content_type: bytes | None, mode: Conten
 def test_other_formats_of_cloudevents_are_refused() -> None:
     code, detail = refusal(mode_of, b"application/cloudevents+avro")
     assert code is Code.BAD_HEADER
-    assert "is not supported for CloudEvents" in detail
+    assert "+avro is not supported for CloudEvents" in detail
 
 
 # --- structured mode ------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field
 from meshq import Context, Reply, Service
 from meshq.core import topology
 from meshq.core.http import HttpRequest, HttpResponse, header
-from meshq.sdk.contracts import openapi as documents
+from meshq.sdk import contracts as documents
 
 
 class Item(BaseModel):

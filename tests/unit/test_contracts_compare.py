@@ -82,7 +82,7 @@ CASES: dict[str, tuple[Schema, Schema, list[str], list[str]]] = {
     ),
     "a field added to a closed model": (
         model(further=False), model(a=STRING, further=False),
-        [".a: is a new field"], ["! .a: is a new field, where none was to come besides those named"],
+        [".a: is a new field"], ["! .a: is a new field, but the old schema allowed no others"],
     ),
     "a model closed": (
         model(a=STRING), model(a=STRING, further=False), ["! : refuses fields that it does not name now"], [],
@@ -382,7 +382,7 @@ OPERATIONS: dict[str, tuple[dict[str, Any], dict[str, Any], list[str]]] = {
     ),
     "an answer without a body": (
         {"get /a": answers(_200=STRING)}, {"get /a": answers(_200=STRING, _204=None)},
-        ["! GET /a response 204: is new, and has no body, where one always came"],
+        ["! GET /a response 204: is new and has no body, but every success had one"],
     ),
     "an answer gone": (
         {"get /a": answers(_200=STRING, _204=None)}, {"get /a": answers(_200=STRING)},

@@ -12,7 +12,7 @@ from meshq.control.app import ask_host
 from meshq.control.errors import Unreachable
 from meshq.control.mesh import ControlledMesh
 from meshq.control.pictures import CurrentPicture
-from meshq.control.registration import ContainerRegistration
+from meshq.control.registration import deregister, register
 from meshq.core.errors import Code, Refused
 from meshq.core.instances import Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
@@ -28,7 +28,6 @@ def told(story: Story) -> None:
     async def run() -> None:
         registry = ToldRegistry()
         pictures = CurrentPicture(registry)
-        await pictures.open()
         await story(pictures, registry)
         await pictures.close()
 
@@ -233,11 +232,29 @@ def test_another_replica_was_faster() -> None:
     async def story(pictures: CurrentPicture, registry: ToldRegistry) -> None:
         registry.known, registry.generation = True, 5
         registry.change(pictured(2, instance(4)))
-        registered = await ContainerRegistration(pictures).put(instance(0))
+        registered = await register(pictures, instance(0))
         assert (registered.created, registry.generation) == (False, 6)
         registry.change(pictured(3, instance(6)))
-        await ContainerRegistration(pictures).put(instance(0))
+        await register(pictures, instance(0))
         assert registry.said == [("register", State.READY), ("renew", 0)], "and by the next one all is quiet"
+
+    told(story)
+
+
+def test_one_that_registers_again_meanwhile_is_deregistered(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(pictures: CurrentPicture, registry: ToldRegistry) -> None:
+        registry.generation = 4
+        registry.change(pictured(2, instance(4)))
+        usual = registry.deregister
+
+        async def overtaken(service: str, ident: str, generation: int) -> None:
+            registry.generation = 5
+            registry.change(pictured(3, instance(5)))
+            await usual(service, ident, generation)
+
+        monkeypatch.setattr(registry, "deregister", overtaken)
+        await deregister(pictures, "orders", "pod-7")
+        assert registry.said == [("deregister", "pod-7")]
 
     told(story)
 
@@ -246,7 +263,7 @@ def test_one_that_was_given_up_registers_again() -> None:
     async def story(pictures: CurrentPicture, registry: ToldRegistry) -> None:
         registry.known, registry.generation = True, 4
         registry.change(pictured(2, instance(4, State.DOWN)))
-        assert (await ContainerRegistration(pictures).put(instance(0))).created
+        assert (await register(pictures, instance(0))).created
         assert registry.said == [("register", State.READY)]
 
     told(story)
@@ -256,7 +273,7 @@ def test_a_suspect_is_ready_once_it_renewed() -> None:
     async def story(pictures: CurrentPicture, registry: ToldRegistry) -> None:
         registry.known, registry.generation = True, 4
         registry.change(pictured(2, instance(4, State.SUSPECT)))
-        registered = await ContainerRegistration(pictures).put(instance(0))
+        registered = await register(pictures, instance(0))
         assert (registered.created, registered.instance.state) == (False, State.READY)
         assert registry.said == [("renew", 0)]
 
@@ -268,7 +285,7 @@ def test_what_a_suspect_says_of_itself_is_stored(wanted: State) -> None:
     async def story(pictures: CurrentPicture, registry: ToldRegistry) -> None:
         registry.known, registry.generation = True, 4
         registry.change(pictured(2, instance(4, State.SUSPECT)))
-        registered = await ContainerRegistration(pictures).put(instance(0, wanted))
+        registered = await register(pictures, instance(0, wanted))
         assert registered.instance.state is wanted
         assert registry.said == [("renew", 0), ("state", wanted)]
 
@@ -279,7 +296,7 @@ def test_nobody_registers_while_the_registry_is_away() -> None:
     async def story(pictures: CurrentPicture, registry: ToldRegistry) -> None:
         registry.away = "Redis is away"
         with pytest.raises(Unreachable, match="Redis is away"):
-            await ContainerRegistration(pictures).put(instance(0))
+            await register(pictures, instance(0))
 
     told(story)
 

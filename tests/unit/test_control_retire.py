@@ -241,7 +241,6 @@ def reluctantly(silent: Collection[str], lists: list[list[str] | None]) -> tuple
     async def run() -> Retirement:
         clock = SystemClock()
         pictures = CurrentPicture(EmbeddedRegistryHub(clock).connect())
-        await pictures.open()
         broker = cast(Broker, Reluctant(silent))
         outcome = await Retiring(pictures, lambda: broker, listed, clock).retire(ServiceMajor("orders", 1))
         await pictures.close()

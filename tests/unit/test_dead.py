@@ -108,7 +108,7 @@ def test_the_brokers_own_limit() -> None:
         WORK,
     )
     assert (letter.at_ms, letter.attempts, letter.sender, letter.reply_to) == (DIED_MS, 3, "shop", "shop.results")
-    assert "the sidecar was lost" in letter.detail
+    assert "the sidecar that had it was lost" in letter.detail
 
 
 def test_another_reason_of_the_broker_is_passed_on() -> None:

@@ -10,9 +10,9 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
 from meshq.cli import dead as cli_dead
-from meshq.cli import writing
 from meshq.cli.main import app
 from meshq.cli.reach import MeshAway, Reach
+from meshq.cli.show import as_text
 from meshq.core import dead, topology
 from meshq.core.dead import MAX_REPLAYS
 from tests.dead_mesh import BILLING, ORDERS, DeadMesh, dead_mesh
@@ -41,7 +41,7 @@ OTHER = {
 
 
 def test_a_table_of_letters() -> None:
-    lines = [line.rstrip() for line in str(writing.as_text(cli_dead.letters_table([LETTER, OTHER], NOW))).splitlines()]
+    lines = [line.rstrip() for line in str(as_text(cli_dead.letters_table([LETTER, OTHER], NOW))).splitlines()]
     assert lines == [
         "ID            TOPIC      REASON      STATUS  TRIES    AGE     SIZE  PATH",
         "0123456789ab  orders.v2  rejected       422      1  5m00s  2.0 KiB  /list?x=1",
@@ -51,12 +51,12 @@ def test_a_table_of_letters() -> None:
 
 def test_a_usual_row_fits_into_eighty_columns() -> None:
     row = {**LETTER, "reason": "no-such-version", "path": "/pay/17"}
-    assert max(len(line) for line in str(writing.as_text(cli_dead.letters_table([row], NOW))).splitlines()) <= 80
+    assert max(len(line) for line in str(as_text(cli_dead.letters_table([row], NOW))).splitlines()) <= 80
 
 
 def test_what_a_terminal_would_obey_is_not_shown() -> None:
     evil = "\x1b[2J\x9b2J\u202egnp"
-    shown = str(writing.as_text(cli_dead.letters_table([{**LETTER, "path": evil, "reason": evil}], NOW)))
+    shown = str(as_text(cli_dead.letters_table([{**LETTER, "path": evil, "reason": evil}], NOW)))
     assert not set(shown) & set("\x1b\x9b\u202e")
     full = {
         **LETTER, "detail": evil, "excerpt": evil, "queue": evil, "servedBy": evil, "sender": evil, "headers": [[evil, evil]],

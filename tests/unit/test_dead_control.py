@@ -10,7 +10,6 @@ import pytest
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.control.dead import letters as control
-from meshq.control.dead import peeking
 from meshq.control.dead import replay as dead_replay
 from meshq.control.dead.letters import DeadLetters
 from meshq.control.dead.views import LetterFilter
@@ -183,7 +182,7 @@ def test_everything_is_given_back_when_looking_ends_early() -> None:
 
 
 def test_no_more_are_held_than_may_be(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peeking, "MAX_HELD", 3)
+    monkeypatch.setattr(control, "MAX_HELD", 3)
 
     async def story(desk: Desk) -> None:
         found = await desk.dead.rows(ORDERS, ALL)

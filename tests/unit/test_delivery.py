@@ -106,7 +106,7 @@ def test_an_answer_that_is_too_large_is_not_asked_for_again(request_: Request) -
 
 @pytest.mark.parametrize(("left", "over"), [(None, False), (1, False), (0, True), (-5, True)])
 def test_after_its_deadline_it_is_not_started(left: int | None, over: bool) -> None:
-    assert expired(GET, left) is over
+    assert expired(left) is over
     for request in (GET, POST):
         assert before_call(request, False, None, HERE, left) == (Drop() if over else Start())
 

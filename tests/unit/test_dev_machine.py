@@ -19,7 +19,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.dev import checks, meshfile, state
 from meshq.dev.output import RUNNER, Output, ToOutput, speaker
 from meshq.dev.plan import Plan, make_plan
-from meshq.dev.process import AppCommand, Backoff, Guard, KeptRunning, Restart
+from meshq.dev.process import Backoff, Guard, KeptRunning, Restart
 
 
 def plan(folder: Path, **app: Any) -> Plan:
@@ -211,9 +211,9 @@ def test_the_last_lines_of_an_app_are_kept() -> None:
 def test_a_command_that_ended_by_itself(tmp_path: Path, restart: Restart, code: int, again: bool) -> None:
     async def story() -> None:
         said: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
-        command = AppCommand([checks.SHELL, "-c", f"exit {code}"], tmp_path, {})
+        command = [checks.SHELL, "-c", f"exit {code}"]
         say = lambda text, wrong: said.put_nowait((text, wrong))
-        program = KeptRunning(command, print, say, Guard(), SystemClock(), restart)
+        program = KeptRunning(command, tmp_path, {}, print, say, Guard(), SystemClock(), restart)
         program.start()
         text, wrong = await asyncio.wait_for(said.get(), 60)
         assert ("starting again" in text, program.done) == (again, not again)

@@ -8,8 +8,10 @@ import os
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
 from pathlib import Path
 from socket import create_server
+from types import SimpleNamespace
 from typing import Any
 
 from meshq.adapters import choose
@@ -20,12 +22,11 @@ from meshq.core.http import HttpRequest
 from meshq.core.names import parse_version
 from meshq.core.selectors import parse_address
 from meshq.dev import checks, meshfile, servers
-from meshq.dev.asleep import Asleep
 from meshq.dev.output import Output
 from meshq.dev.plan import Plan, PlannedReplica, make_plan
 from meshq.dev.process import Guard
 from meshq.dev.replica import Replica, Replicas
-from meshq.dev.scaling import ReplicaScaler, victims
+from meshq.dev.scaling import Asleep, ReplicaScaler, victims
 from meshq.settings import Settings, load
 from tests.e2e.dev_mesh import free_ports, wait_gone
 from tests.registries import EmbeddedRegistryHub
@@ -251,6 +252,10 @@ def test_the_sidecar_that_listens_for_all_goes_last(tmp_path: Path) -> None:
             await rig.until(lambda: len(rig.ready) == 3)
             assert victims(rig.replicas.all, 2) == [third, second]
             assert victims(rig.replicas.all, 3) == [third, second, first]
+            # Also beside a busy replica that has ports of its own, for the URLs of other services.
+            unit = replace(second.unit, intercept={free_ports(): parse_address("other")})
+            busy: Any = SimpleNamespace(unit=unit, sidecar=SimpleNamespace(in_flight=1))
+            assert victims([first, busy], 1) == [busy]
 
     asyncio.run(story())
 

@@ -267,7 +267,7 @@ def test_the_whole_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
         with silent() as mute:
             async with running(SEEN, mute) as rig:
                 assert rcode(await rig.ask("www.example")) == "SERVFAIL"
-                assert rig.forwarder.under_way == 0
+                assert len(rig.forwarder._waiting) == 0
 
     asyncio.run(run())
 
@@ -290,7 +290,7 @@ def test_equal_questions_are_asked_once() -> None:
         async with resolver(answering) as (upstream, server), running(SEEN, server) as rig:
             tasks = await ask_many(rig, ["www.example", "WWW.Example", "www.eXample"] * 5)
             await eventually(lambda: rig.forwarder._count == 15 and upstream.asked)
-            assert rig.forwarder.under_way == 1
+            assert len(rig.forwarder._waiting) == 1
             upstream.answering = good  # from the second try on
             answers = await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE)
             assert {tuple(texts(answer)) for answer in answers} == {("192.0.2.7",)}
@@ -306,7 +306,7 @@ def test_too_many_at_once_are_refused_at_once(monkeypatch: pytest.MonkeyPatch) -
         with silent() as mute:
             async with running(SEEN, mute) as rig:
                 tasks = await ask_many(rig, [f"h{n}.example" for n in range(3)])
-                await eventually(lambda: rig.forwarder.under_way == 3)
+                await eventually(lambda: len(rig.forwarder._waiting) == 3)
                 assert rcode(await rig.ask("h3.example")) == "SERVFAIL"
                 assert texts(await rig.ask("orders.mesh")) == ["127.0.0.1"]
                 for task in tasks:
@@ -326,7 +326,7 @@ def test_a_client_over_tcp_waits_for_some_only(monkeypatch: pytest.MonkeyPatch) 
                 for number in range(10):
                     packet = dns.message.make_query(f"h{number}.example", "A").to_wire()
                     writer.write(len(packet).to_bytes(2, "big") + packet)
-                await eventually(lambda: rig.forwarder.under_way == 4)
+                await eventually(lambda: len(rig.forwarder._waiting) == 4)
                 writer.close()
 
     asyncio.run(run())
@@ -359,6 +359,6 @@ def test_a_resolver_that_asks_us_back_ends_in_a_failure(monkeypatch: pytest.Monk
         async with running(SEEN, (LOOPBACK, 1)) as rig:
             rig.forwarder.servers = ((LOOPBACK, rig.port),)
             assert rcode(await rig.ask("www.example")) == "SERVFAIL"
-            assert rig.forwarder.under_way == 0
+            assert len(rig.forwarder._waiting) == 0
 
     asyncio.run(run())

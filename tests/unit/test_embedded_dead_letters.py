@@ -221,7 +221,7 @@ def test_what_is_due_while_the_disk_is_full_goes_on_when_there_is_room(tmp_path:
         await life.confirm(*(delayed(3, b"%d" % n + bytes(5000)) for n in range(5)))
         with files_no_larger_than(path.with_name("broker.db-wal").stat().st_size):
             life.clock.advance(3)
-            life.hub.tick()
+            life.hub.turns.tick()
             states = Recorder[object]()
             life.broker.on_state(states)
             await states.count(1)

@@ -24,7 +24,7 @@ from meshq.adapters.http.server import Server
 from meshq.adapters.tls import ServerFiles, load_server_files
 from meshq.core.http import HttpRequest
 from meshq.scaling import external_metrics
-from meshq.scaling.external_metrics import matches, parse_selector, quantity
+from meshq.scaling.external_metrics import matches, parse_label_selector, quantity
 from meshq.scaling.http import HttpApi
 from tests.http_tools import Peer, within
 from tests.told_signals import AWAY, ToldSignals, signal, stale
@@ -151,7 +151,7 @@ def test_label_selectors(signals: ToldSignals, selector: str, topics: list[str])
     ["service", "service=orders", "a in (b,c),!d", "example.com/a=b", "in in (in)", "a=", "a in ()", " a = b , ! c "],
 )
 def test_selectors_that_can_be_read(selector: str) -> None:
-    assert isinstance(matches(parse_selector(selector), {"service": "orders"}), bool)
+    assert isinstance(matches(parse_label_selector(selector), {"service": "orders"}), bool)
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_selectors_that_can_be_read(selector: str) -> None:
 )
 def test_selectors_that_make_no_sense(selector: str) -> None:
     with pytest.raises(ValueError, match="label"):
-        parse_selector(selector)
+        parse_label_selector(selector)
 
 
 def test_a_bad_selector_is_a_bad_request(signals: ToldSignals) -> None:

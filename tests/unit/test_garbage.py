@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshq.cli import gc as command
+from meshq.cli import removing as command
 from meshq.core import topology
 from meshq.core.instances import Instance, State
 from meshq.core.names import Version

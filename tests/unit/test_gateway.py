@@ -369,7 +369,7 @@ def test_the_certificate_is_that_of_the_host_and_follows_its_file(tmp_path: Path
     async def names(port: int, host: str) -> str:
         _, writer = await within(asyncio.open_connection(LOOPBACK, port, ssl=trust, server_hostname=host))
         found = writer.get_extra_info("peercert")
-        writer.close()
+        writer.transport.abort()  # `close` would leave a TLS goodbye to wait for
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
     async def scene() -> None:

@@ -22,7 +22,6 @@ from meshq.gateway.cors import PreparedCors
 from meshq.gateway.matching import Asked
 from meshq.gateway.rates import ClientRate, SharedRates
 from meshq.gateway.rules import prepare
-from meshq.gateway.tokens import Issuers
 from meshq.ports import StoreAway
 from tests.doubles import until
 
@@ -284,12 +283,13 @@ def test_an_issuer_that_breaks_off_its_answer_is_asked_again(monkeypatch: pytest
         raise IncompleteRead(b'{"keys": [')
 
     monkeypatch.setattr("urllib.request.urlopen", broken_off)
-    issuers = Issuers(lambda: Later.now)
-    issuers.keys("https://login.example/keys", Path())
+    guards = AccessGuards(lambda: Later.now)
+    tokens = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
+    guards.make(AccessRules.model_validate({"tokens": tokens}), "shop", Path())
     Later.now += 10
-    assert issuers.due
-    issuers.renew()
-    assert not issuers.due
+    (keys,) = guards.due
+    keys.renew()
+    assert not guards.due
 
 
 def test_nobody_says_on_an_open_route_what_tokens_say_on_others(tmp_path: Path) -> None:

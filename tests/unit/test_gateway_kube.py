@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 import ssl
 import threading
 from collections.abc import AsyncIterator, Mapping
@@ -512,7 +513,7 @@ def test_selectors() -> None:
 
 
 class Quiet:
-    """A meshq.gateway.kube.follow.Cluster that is empty, never changes, and takes everything."""
+    """A meshq.gateway.kube.follow.KubernetesApi that is empty, never changes, and takes everything."""
 
     async def objects(self, path: str) -> tuple[list[Any], str]:
         return [], "1"
@@ -567,8 +568,8 @@ class Secured(Quiet):
 
 
 def test_a_refused_status_keeps_nobody_busy_nor_others_from_theirs(caplog: pytest.LogCaptureFixture) -> None:
-    async def use(sources: Sources) -> str:
-        return ""
+    async def use(sources: Sources) -> None:
+        """Takes every configuration."""
 
     async def scene() -> None:
         cluster = Refusing()
@@ -616,9 +617,8 @@ class Growing(Quiet):
 def test_a_listener_whose_port_cannot_be_opened_is_never_called_programmed() -> None:
     closed: dict[int, str] = {}
 
-    async def use(sources: Sources) -> str:
+    async def use(sources: Sources) -> None:
         closed.update((each.port, f"cannot listen on {each.port}") for each in sources.config.listeners)
-        return ""
 
     async def scene() -> None:
         cluster = Growing()
@@ -636,6 +636,30 @@ def test_a_listener_whose_port_cannot_be_opened_is_never_called_programmed() -> 
     asyncio.run(scene())
 
 
+def test_the_secret_of_a_callback_is_beside_the_file_and_may_be_renewed(tmp_path: Path) -> None:
+    text = "{kubernetes: {service: infra/gateway}, callbacks: [{url: 'https://hooks.example', secret: hooks.secret}]}"
+    secret, used = tmp_path / "hooks.secret", asyncio.Queue[str]()
+
+    async def use(sources: Sources) -> None:
+        used.put_nowait(sources.files[-1].read_text())
+
+    async def scene() -> None:
+        file = Sources(tmp_path / "gateway.yaml", config.parse(text))
+        follower = Follower(Quiet(), SystemClock(), file, use, lambda cert, key: True)
+        secret.write_text("old")
+        await follower.read()
+        assert used.get_nowait() == "old"
+        follower.start(lambda: ReplicaState(frozenset(), {}, writes=False))
+        secret.write_text("new")
+        follower.use_file(Sources(file.file, config.parse(text)))
+        try:
+            assert await within(used.get()) == "new"
+        finally:
+            await follower.close()
+
+    asyncio.run(scene())
+
+
 def test_a_gateway_that_ends_waits_for_the_files_that_are_being_written() -> None:
     entered, ending = threading.Event(), threading.Event()
     found: list[bool] = []
@@ -646,8 +670,8 @@ def test_a_gateway_that_ends_waits_for_the_files_that_are_being_written() -> Non
         found.append(cert.exists())
         return True
 
-    async def use(sources: Sources) -> str:
-        return ""
+    async def use(sources: Sources) -> None:
+        """Takes every configuration."""
 
     async def scene() -> None:
         file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
@@ -665,14 +689,18 @@ def test_a_gateway_that_ends_waits_for_the_files_that_are_being_written() -> Non
 # --- the changes -----------------------------------------------------------------------------------------------------------
 
 
-@asynccontextmanager
-async def telling(folder: Path, *lines: str) -> AsyncIterator[str]:
-    """The URL of a Kubernetes API that answers whoever asks with these lines, and then is silent. `folder` gets the files of a
-    pod's service account."""
+def server_tls(folder: Path) -> ssl.SSLContext:
+    """For a Kubernetes API. `folder` gets the files of a pod's service account."""
     authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert(LOOPBACK).configure_cert(context)
     authority.cert_pem.write_to_path(str(folder / "ca.crt"))
     (folder / "token").write_text("a-token")
+    return context
+
+
+@asynccontextmanager
+async def telling(folder: Path, *lines: str) -> AsyncIterator[str]:
+    """The URL of a Kubernetes API that answers whoever asks with these lines, and then is silent."""
     text = "".join(f"{line}\n" for line in lines)
 
     async def tell(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -682,8 +710,36 @@ async def telling(folder: Path, *lines: str) -> AsyncIterator[str]:
             await reader.read()  # until the client goes
         writer.close()
 
-    async with await asyncio.start_server(tell, LOOPBACK, 0, ssl=context) as server:
+    async with await asyncio.start_server(tell, LOOPBACK, 0, ssl=server_tls(folder)) as server:
         yield f"https://{LOOPBACK}:{server.sockets[0].getsockname()[1]}"
+
+
+def test_a_cancelled_watch_leaves_no_socket_though_the_api_never_says_goodbye(tmp_path: Path) -> None:
+    from meshq.adapters import kubernetes  # takes seconds
+
+    tls = server_tls(tmp_path)
+
+    def take_request(listener: socket.socket) -> ssl.SSLSocket:
+        peer = tls.wrap_socket(listener.accept()[0], server_side=True)
+        peer.recv(4096)
+        return peer
+
+    async def scene(listener: socket.socket) -> ssl.SSLSocket:
+        url = f"https://{LOOPBACK}:{listener.getsockname()[1]}"
+        cluster = kubernetes.Kubernetes(kubernetes.ServiceAccount(url, tmp_path / "token", tmp_path / "ca.crt"))
+        watch = asyncio.ensure_future(anext(cluster.changes(Kind.GATEWAY.value, "7")))
+        peer = await asyncio.to_thread(take_request, listener)
+        watch.cancel()
+        await asyncio.wait({watch})
+        await cluster.close()
+        return peer
+
+    with socket.create_server((LOOPBACK, 0)) as listener:
+        listener.settimeout(PATIENCE)
+        with socket.socket(fileno=asyncio.run(scene(listener)).detach()) as tcp, suppress(ConnectionResetError):
+            tcp.settimeout(PATIENCE)
+            while tcp.recv(4096):  # TimeoutError if the client's socket is still open
+                pass
 
 
 def test_changes_end_when_their_connection_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

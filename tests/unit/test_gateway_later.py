@@ -22,6 +22,8 @@ from meshq.core.results import as_result
 from meshq.gateway import callbacks
 from meshq.gateway.app import _connect
 from meshq.gateway.later import Later, Outcome
+from meshq.gateway.matching import RouteTable
+from meshq.gateway.rules import Rules
 from meshq.ports import Exchange
 from tests.doubles import until
 from tests.gateway_rig import World, becomes, run
@@ -81,7 +83,7 @@ async def shown(outcome: Outcome) -> HttpResponse:
     receipt = later.receipt(HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", "", "", [])
     url = field(receipt, "Location") or ""
     exchange = OneExchange("GET", url)
-    later.tell(cast(Exchange, exchange), b"/jobs/", url.removeprefix("/jobs/").encode(), "", {}, ())
+    later.tell(cast(Exchange, exchange), Rules(RouteTable({}), lambda address: False, b"/jobs/", {}), url.encode(), "")
     answer = await exchange.answer()
     await later.close()
     return answer

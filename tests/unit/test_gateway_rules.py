@@ -11,7 +11,8 @@ from meshq.gateway.config import GatewayFile, HttpRoute, PathModifier, Redirect
 from meshq.gateway.forwarding import Peer, introduce, within
 from meshq.gateway.matching import RouteTable, normal_path
 from meshq.gateway.rules import PreparedRule, location, new_path, taken_off
-from meshq.settings.yaml_file import BadFile, models_in
+from meshq.settings import BadSettings
+from meshq.settings.yaml_file import models_in
 
 ROOT = Path(__file__).parents[2]
 
@@ -46,7 +47,7 @@ routes:
 
 
 def faults(text: str) -> list[str]:
-    with pytest.raises(BadFile) as bad:
+    with pytest.raises(BadSettings) as bad:
         config.parse(text)
     return [str(fault) for fault in bad.value.faults]
 

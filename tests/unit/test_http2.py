@@ -235,6 +235,49 @@ def test_answers_come_when_they_are_there_and_say_nothing_of_http1() -> None:
     assert client.status(first) == 502
 
 
+def test_small_answers_of_one_turn_leave_together_until_they_fill_a_frame() -> None:
+    exchanges: list[Exchange] = []
+    client = Http2Client(exchanges.append)
+    streams = [client.ask(asking()) for _ in range(4)]
+    exchanges[0].respond(HttpResponse(200, [], b"a" * 10_000))
+    assert not client.transport.written
+    exchanges[1].respond(HttpResponse(200, [], b"b" * 10_000))
+    written = len(client.transport.written)
+    assert written > 20_000
+    exchanges[2].respond(HttpResponse(204, []))
+    assert len(client.transport.written) == written
+    exchanges[3].respond(HttpResponse(204, []))
+    assert len(client.transport.written) > written, "the last answer has none to wait for"
+    assert [client.status(stream) for stream in streams] == [200, 200, 204, 204]
+
+
+def test_a_connection_that_is_aborted_writes_the_answers_of_this_turn_first() -> None:
+    exchanges: list[Exchange] = []
+    client = Http2Client(exchanges.append)
+    stream, _ = client.ask(asking()), client.ask(asking())
+    exchanges[0].respond(HttpResponse(200, [], b"paid"))
+    assert not client.transport.written
+    client.connection.abort()
+    assert client.status(stream) == 200
+
+
+def test_small_answers_wait_for_a_client_that_does_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = Http2Client(lambda exchange: exchange.respond(HttpResponse(200, [], b"x" * 16_000)), window=2**20)
+    client.h2.increment_flow_control_window(2**24)
+    client.talk()
+    written: list[bytes] = []
+
+    def fill(data: bytes) -> None:
+        written.append(data)
+        client.connection.pause_writing()
+
+    monkeypatch.setattr(client.transport, "write", fill)
+    for stream in range(1, 100, 2):
+        client.h2.send_headers(stream, asking(), end_stream=True)
+    client.connection.data_received(client.h2.data_to_send())
+    assert 0 < sum(map(len, written)) < UNTAKEN
+
+
 def test_a_client_that_remembers_no_fields_reads_the_answers() -> None:
     client = Http2Client(echo)
     client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
@@ -613,7 +656,8 @@ def test_what_is_remembered_of_headers_is_bounded() -> None:
     for number in range(200):
         fields = asking(b"/", (b"x-a", b"%d" % number * 50))
         assert client.status(client.ask(fields)) == 200
-        assert sum(32 + len(name) + len(value) for name, value in client.connection._decoder._recent) <= 4096
+        dynamic = client.connection._decoder._table[62:]  # RFC 7541 section 2.3.3
+        assert 0 < sum(32 + len(name) + len(value) for name, value in dynamic) <= 4096
     client.send(frame(HEADERS, b"\x3f\xe2\x1f", 1001, END_HEADERS | END_STREAM))  # a table of 4097 bytes
     assert [error for _, error in client.goaways] == [ErrorCodes.COMPRESSION_ERROR]
 

@@ -630,10 +630,41 @@ def test_an_early_answer_counts_also_if_the_write_of_the_body_fails_first(run) -
                 await within(loop.sock_recv(theirs, 1))  # with the rest unread, closing resets the connection
                 theirs.send(OK)
                 await within(first)
-                theirs.send(b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno")
-            # In the same turn, so that the event loop has seen neither the answer nor the reset.
-            second, _ = ask(client, POST._replace(body=b"x" * 2**20))
-            assert await within(second) == HttpResponse(413, [], b"no")
+                # Just before the request leaves, so that the event loop has seen neither the answer nor the reset.
+                loop.call_soon(theirs.send, b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno")
+                loop.call_soon(theirs.close)
+                second, _ = ask(client, POST._replace(body=b"x" * 2**20))
+                assert await within(second) == HttpResponse(413, [], b"no")
+            await within(client.close())
+
+    run(scene())
+
+
+@pytest.mark.parametrize(
+    ("status", "size", "kept"),
+    [(b"413", 2**20, True), (b"200", 2**20, False), (b"500", 2**20, False), (b"413", 10, False)],
+    ids=["a refused upload", "a success", "a crash", "a small request"],
+)
+def test_a_refusal_of_an_upload_counts_although_the_reset_took_its_body(run, status, size, kept) -> None:
+    """As Java's HttpServer does: Nagle's algorithm holds the body back, and the close discards it."""
+
+    async def scene() -> None:
+        loop = asyncio.get_running_loop()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.setblocking(False)
+            client = Client("127.0.0.1", listener.getsockname()[1], max_response=1000)
+            asked, _ = ask(client, POST._replace(body=b"x" * size))
+            theirs, _ = await within(loop.sock_accept(listener))
+            with theirs:
+                await within(loop.sock_recv(theirs, 1))  # with the rest unread, closing resets the connection
+                fields = (b"Retry-After: 3", b"Content-Type: application/json", b"Content-Length: 9")
+                theirs.send(response(*fields, status=status + b" X"))
+            answer = await within(asked)
+            if kept:
+                assert answer == HttpResponse(413, [(b"Retry-After", b"3")])
+            else:
+                assert isinstance(answer, Failed)
+                assert answer.failure is Failure.BROKEN
             await within(client.close())
 
     run(scene())

@@ -14,7 +14,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.idempotency import (
     MAX_ANSWER,
-    MAX_FIELDS,
+    MAX_BESIDE_BODY,
     Key,
     counts,
     credentials,
@@ -165,7 +165,7 @@ def test_an_answer_is_kept_with_who_gave_it_for_who_got_it() -> None:
 def test_a_body_of_64_kib_is_kept_and_a_larger_one_is_not() -> None:
     fields = [(b"X-%d" % n, bytes(1000)) for n in range(64)]
     largest = encode_answer(ANN, "m1", HttpResponse(200, fields, bytes(MAX_ANSWER)), "o/1.0.0/i", 1)
-    assert MAX_ANSWER < len(largest) <= MAX_ANSWER + MAX_FIELDS
+    assert MAX_ANSWER < len(largest) <= MAX_ANSWER + MAX_BESIDE_BODY
     assert encode_answer(ANN, "m1", HttpResponse(200, [], bytes(MAX_ANSWER + 1)), "o/1.0.0/i", 1) == b""
 
 

@@ -19,6 +19,7 @@ from meshq.messaging.sender import UNPROVED
 from meshq.ports import BrokerState, Delivery, Once, Publication
 from meshq_sidecar.inbound.idempotency import BRIEFLY
 from meshq_sidecar.inbound.received import Job, Origin, Source
+from tests import virtual_time
 from tests.doubles import App, settle, until
 from tests.durable import AwayStore
 from tests.receiver import APP_TIMEOUT, TOPIC, Receiver
@@ -297,6 +298,28 @@ def test_a_call_that_broke_one_app_is_tried_once_more_though_it_was_on_its_way_t
         assert world.app.asked[0].headers["Meshq-Attempt"] == "2"
 
     run(test)
+
+
+def test_a_call_that_crashes_the_app_waits_for_a_slow_call_on_its_last_try() -> None:
+    world, crash = World(concurrency=3), GET._replace(target=b"/crash")
+
+    async def story() -> None:
+        async with world:
+            world.send(crash)
+            for attempt in (1, 2):
+                await asyncio.sleep(1)
+                assert len(world.app.asked) == attempt
+                world.app.asked[-1].fail(Failure.BROKEN)
+            world.send(GET._replace(id="slow", attempt=2, broke=1))
+            world.send(crash._replace(id="again"))
+            world.send(GET._replace(id="other"))
+            await asyncio.sleep(3)
+            assert [each.headers["Meshq-Message-Id"] for each in world.app.asked[2:]] == ["slow", "other"]
+            world.app.asked[2].ok()
+            await asyncio.sleep(1)
+            assert world.app.asked[-1].headers["Meshq-Message-Id"] == "again"
+
+    virtual_time.run(world.clock, story())
 
 
 def test_what_had_not_started_here_may_have_been_started_before() -> None:

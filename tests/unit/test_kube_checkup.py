@@ -1,11 +1,13 @@
 """What `meshq check` makes of what a Kubernetes API server says."""
 
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
+from meshq.cli import kubectl
 from meshq.core.findings import Health
 from meshq.kube.checkup import ClusterFacts, Trial, left_out, of_cluster
 from meshq.kube.install import manifests
@@ -75,3 +77,12 @@ def test_namespaces_that_the_webhook_leaves_out_lack_no_sidecars() -> None:
     (webhook,) = [each for each in objects if each and each["kind"] == "MutatingWebhookConfiguration"]
     assert {"infra", "kube-system"} <= left_out(webhook)
     assert left_out(None) == set()
+
+
+def test_a_kubectl_that_is_killed_is_an_error_with_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "kubectl"
+    program.write_text("#!/bin/sh\nkill -9 $$\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(kubectl.KubernetesAway, match="kubectl ended with -9"):
+        list(kubectl.before())

@@ -185,7 +185,7 @@ def test_a_pod_may_stay_out() -> None:
 
 def test_beside_the_classic_form_a_job_would_never_end() -> None:
     job = ORDERS.split("---")[0].replace("apps/v1", "batch/v1").replace("Deployment", "Job")
-    assert "a Job never ends" in refusal(job, native=False)
+    assert "a classic sidecar never ends" in refusal(job, native=False)
     pod = pod_of(inject(ORDERS, SidecarChoice(native=False)))
     assert [container["name"] for container in pod["containers"]] == ["meshq", "orders"]
     assert "restartPolicy" not in pod["containers"][0]

@@ -119,7 +119,6 @@ ROOTS = (
     "meshq.__main__",
     "meshq.cli",
     "meshq.control.app",
-    "meshq.control.program",
     "meshq.dev",
     "meshq.gateway.app",
     "meshq.kube.webhook",

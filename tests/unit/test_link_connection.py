@@ -666,6 +666,17 @@ def test_an_end_that_does_not_keep_to_the_protocol_is_cut_off(data: bytes, caplo
     assert "the link is closed" in caplog.text
 
 
+def test_a_pong_that_nobody_asked_for_does_not_end_the_link() -> None:
+    async def story() -> None:
+        end, raw = Link(Served()), Raw(None)
+        joined = Joined(end, raw)
+        raw.say(HELLO, link_frames.pong(0, Pong()))
+        await joined.settle()
+        assert not end.closed.is_set()
+
+    scene(story)
+
+
 def test_what_is_not_known_is_passed_over() -> None:
     async def story() -> None:
         served, raw = Served(), Raw(None)

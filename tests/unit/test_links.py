@@ -50,9 +50,9 @@ class World:
         self.links = Links(self.app, 1000, self.serving.append, Unread(2**20))
         self._joined: list[Joined] = []
 
-    async def opened(self, other: asyncio.Protocol) -> asyncio.Protocol:
+    async def opened(self, other: asyncio.Protocol, handle: Callable[[Any], None] | None = None) -> asyncio.Protocol:
         opening = Opening(other, UPGRADE)
-        self.links.accept(opening, opening.carried, b"/v1/link")
+        self.links.accept(opening, handle or self.asked)
         assert opening.joined is not None
         self._joined.append(opening.joined)
         await self.settle()
@@ -77,9 +77,7 @@ class World:
 
 def scene(story: Callable[[World], Coroutine[Any, Any, None]], *, port: bool = False) -> None:
     async def told() -> None:
-        world = World(port=port)
-        world.links.open(world.asked)
-        await story(world)
+        await story(World(port=port))
 
     run(ManualClock(), told())
 
@@ -100,7 +98,7 @@ def scene(story: Callable[[World], Coroutine[Any, Any, None]], *, port: bool = F
 def test_whoever_does_not_ask_for_a_link_is_told_how(headers: Headers) -> None:
     async def story(world: World) -> None:
         opening = Opening(None, headers)
-        world.links.accept(opening, opening.carried, b"/v1/link")
+        world.links.accept(opening, world.asked)
         (answer,) = opening.responses
         assert answer.status == 426
         assert header(answer.headers, b"upgrade") == b"meshq-link/1"
@@ -112,7 +110,7 @@ def test_a_connection_that_cannot_become_one() -> None:
     async def story(world: World) -> None:
         opening = Opening(None, UPGRADE)
         with pytest.raises(Refused) as refused:
-            world.links.accept(opening, opening.carried, b"/v1/link")
+            world.links.accept(opening, world.asked)
         assert refused.value.problem.as_response().status == 503  # elsewhere, or in a moment, it is opened
         assert len(world.links) == 0
 
@@ -139,9 +137,8 @@ def test_no_link_is_opened_over_a_link() -> None:
         exchange.respond(ok())
 
     async def story(world: World) -> None:
-        world.links.open(handle)
         app, outcomes = Link(Served()), Outcomes()
-        await world.opened(app)
+        await world.opened(app, handle)
         app.request(HttpRequest(b"GET", frames.PATH, UPGRADE, None), 5, outcomes.done())
         await world.settle()
         assert outcomes == [ok()]

@@ -12,8 +12,7 @@ from meshq.core.subscriptions import Mode, Pattern, Subscription
 from meshq.dev import banner, meshfile
 from meshq.dev.meshfile import MeshFile
 from meshq.dev.plan import Plan, make_plan
-from meshq.settings import load
-from meshq.settings.yaml_file import BadFile
+from meshq.settings import BadSettings, load
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -21,7 +20,7 @@ APP = "  - {service: orders, version: 1.0.0, command: run"
 
 
 def faults(text: str) -> list[str]:
-    with pytest.raises(BadFile) as bad:
+    with pytest.raises(BadSettings) as bad:
         meshfile.parse(text)
     return [str(fault) for fault in bad.value.faults]
 
@@ -37,7 +36,7 @@ def plan(text: str, environment: dict[str, str] | None = None, control_port: int
 
 
 def plan_faults(text: str) -> list[str]:
-    with pytest.raises(BadFile) as bad:
+    with pytest.raises(BadSettings) as bad:
         plan(text)
     return [str(fault) for fault in bad.value.faults]
 
@@ -199,18 +198,20 @@ def test_every_fault_is_told_at_once_in_the_order_of_the_file() -> None:
 
 
 def test_a_file_that_is_not_there_or_not_text(tmp_path: Path) -> None:
-    with pytest.raises(BadFile, match="there is no such file"):
+    with pytest.raises(BadSettings, match="there is no such file"):
         meshfile.read(tmp_path / "none.yaml")
     (tmp_path / "mesh.yaml").write_bytes(b"\xff\xfe")
-    with pytest.raises(BadFile, match="is not UTF-8"):
+    with pytest.raises(BadSettings, match="is not UTF-8"):
         meshfile.read(tmp_path / "mesh.yaml")
 
 
 def test_the_command_line_overrules_the_servers() -> None:
     mesh = meshfile.parse(f"apps:\n{APP}}}\n")
-    assert mesh.with_servers("amqp://h/v", "redis://r") == MeshFile("default", "amqp://h/v", "redis://r", mesh.apps)
+    assert mesh.with_servers("amqp://h/v", "redis://r") == MeshFile(
+        mesh="default", broker="amqp://h/v", registry="redis://r", apps=mesh.apps
+    )
     assert mesh.with_servers(None, "embedded") == mesh
-    with pytest.raises(BadFile) as bad:
+    with pytest.raises(BadSettings) as bad:
         mesh.with_servers("h", "r")
     assert [fault.place for fault in bad.value.faults] == ["--broker", "--registry"]
 
@@ -239,7 +240,7 @@ def test_sidecars_get_ports_in_the_order_of_the_file_and_of_replicas() -> None:
 
 @pytest.mark.parametrize("variable", ["MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE"])
 def test_what_is_for_pods_is_refused_here(variable: str) -> None:
-    with pytest.raises(BadFile, match=f"{variable}: works only in pods.*name a port in intercept.*unset it"):
+    with pytest.raises(BadSettings, match=f"{variable}: works only in pods.*name a port in intercept.*unset it"):
         plan(TWO_AND_A_CALLER, {variable: "80"})
     assert plan(TWO_AND_A_CALLER, {"MESHQ_DNS_CAPTURE": "0"})
 

@@ -52,7 +52,7 @@ def test_the_file_is_what_its_writer_writes() -> None:
         (record(LEAST, version=7), "wire version 7 at offset 0; this reads version 1"),
         (record(LEAST) + record({"k": "q"}), "field i is not a message id"),
         (record(LEAST | {"k": "z"}), "field k is 'z', not q, r, f or x"),
-        (record(LEAST | {"f": "a\nb"}), "field f has something else than visible ASCII"),
+        (record(LEAST | {"f": "a\nb"}), "field f has something other than visible ASCII"),
         (b"\x01" + struct.pack(">II", 2**32 - 1, 2**32 - 1), "claims 4294967295 \\+ 4294967295 bytes, 0 are there"),
     ],
 )

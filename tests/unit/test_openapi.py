@@ -11,7 +11,8 @@ from meshq.control import openapi
 from meshq.control.api import PATHS
 from meshq.control.tokens import Tokens
 from meshq.core import topology
-from meshq.core.policy_parsing import BadPolicy, parse_policy
+from meshq.core.maps import BadMap
+from meshq.core.policy_parsing import parse_policy
 from tests.control_mesh import SECRET, ControlMesh, told
 
 NAMED = {
@@ -116,7 +117,7 @@ def test_long_lists_come_in_pages_that_miss_nothing_while_others_go() -> None:
             assert link == "" or link.endswith('; rel="next"')
             target = link and "/v1/instances" + link[1 : link.index(">")]
         assert seen == [each["id"] for each in whole]
-        for wrong in ("limit=0", "limit=x", "limit=99999"):
+        for wrong in ("limit=0", "limit=x", "limit=99999", "limit=00000000199999"):
             refused = await mesh.ask("GET", f"/v1/instances?{wrong}")
             assert (refused.status, refused.body["code"]) == (400, "bad-request")
 
@@ -157,5 +158,12 @@ def test_policies_and_durations_are_valid_where_the_api_takes_them() -> None:
     ]
     for policy in wrong:
         assert not valid(policy), policy
-        with pytest.raises(BadPolicy):
+        with pytest.raises(BadMap):
             parse_policy("orders", policy)
+
+
+def test_a_service_with_a_hyphen_may_be_retired() -> None:
+    (address,) = openapi.document("1.0.0")["paths"]["/v1/retire/{address}"]["parameters"]
+    valid = jsonschema.Draft202012Validator(address["schema"]).is_valid
+    assert valid("order-lines@1")
+    assert not valid("order-lines")

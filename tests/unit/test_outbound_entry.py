@@ -4,6 +4,7 @@ sidecar's own API is changed by nobody who only fetches a URL."""
 import asyncio
 import json
 from collections.abc import Callable
+from dataclasses import fields
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from meshq.core.names import parse_version
 from meshq.core.selectors import parse_address
 from meshq.ports import Exchange, HttpHandler
 from meshq.settings import Settings
-from meshq_sidecar.api.routes import Handlers, OwnApi
+from meshq_sidecar.api.routes import OwnApi
 from meshq_sidecar.outbound.entry import Outbound
 from tests.one_exchange import OneExchange, field
 
@@ -59,8 +60,8 @@ class World:
         self.caller = Sent()
         self.handled: list[tuple[str, bytes]] = []
         self.offered: list[tuple[str, int, bytes, Callable[[], None]]] = []
-        handlers = Handlers(*(self._handler(name) for name in Handlers._fields))
-        api = OwnApi(handlers, has_token=bool(token))
+        handlers = {each.name: self._handler(each.name) for each in fields(OwnApi) if each.name != "has_token"}
+        api = OwnApi(has_token=bool(token), **handlers)
         settings = Settings(
             service="shop",
             service_version=parse_version("1.0.0"),

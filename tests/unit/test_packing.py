@@ -14,10 +14,10 @@ from meshq.core import topology
 from meshq.core.call import Call
 from meshq.core.http import HttpResponse, header
 from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.message import Request, Response, decode, encode
+from meshq.core.message import Fault, Request, Response, decode, encode
 from meshq.core.names import parse_version
 from meshq.core.selectors import parse_address
-from meshq.core.sizes import MAX_CALLS, PACK_BYTES, groups, room_for_calls
+from meshq.core.sizes import MAX_CALLS, PACK_BYTES, groups, less, room_for_calls
 from meshq.messaging.sender import Sender
 from meshq.ports import Delivery, Publication
 from tests.doubles import Counted, caller, settle, until
@@ -130,6 +130,17 @@ def test_calls_of_one_moment_are_one_message_and_each_is_answered() -> None:
     run(test)
 
 
+def test_under_load_calls_of_turns_in_a_row_are_one_message() -> None:
+    async def test(world: World) -> None:
+        for target in (b"/alone", b"/a", b"/b", b"/c"):
+            world.ask(target)
+            await asyncio.sleep(0)  # exactly one turn of the event loop
+        await until(lambda: len(world.messages) == 2)
+        assert world.targets() == [[b"/alone"], [b"/a", b"/b", b"/c"]]
+
+    run(test)
+
+
 def test_more_than_the_room_are_more_messages() -> None:
     async def test(world: World) -> None:
         for number in range(6):
@@ -211,3 +222,11 @@ def test_calls_of_the_moment_in_which_the_broker_goes_are_held_and_sent_when_it_
         assert sorted(target for message in world.targets() for target in message) == [b"/0", b"/1"]
 
     run(test)
+
+
+def test_a_result_that_is_too_large_keeps_its_callback_and_its_trace() -> None:
+    trace = f"00-{'1' * 32}-{'2' * 16}-01"
+    result = Response("m1", 200, [], b"x" * 2000, "orders/1.0.0/a", callback=b"/done", trace=trace)
+    (fault,) = decode(less(encode(result), 1000))
+    assert isinstance(fault, Fault)
+    assert (fault.callback, fault.trace) == (b"/done", trace)

@@ -69,7 +69,7 @@ def story(test: Callable[[World], Awaitable[None]], away: str = "", kept: KeptPi
             await test(world)
             for task in tasks:
                 task.cancel()
-        await world.pictures.close()
+        await world.pictures.save()
 
     run(clock, inside())
 
@@ -261,7 +261,7 @@ def test_a_policy_that_may_not_be_put_back_from_here_holds_and_the_picture_serve
         assert world.disk.saved[-1].policies == {"orders": ALLOW}
 
     story(test)
-    assert caplog.text.count("lost the route policy of orders, which holds here all the same") == 1
+    assert caplog.text.count("lost the route policy of orders, which this process still applies") == 1
 
 
 def test_a_policy_from_the_disk_holds_where_the_registry_came_back_with_older_data() -> None:

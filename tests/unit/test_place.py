@@ -8,7 +8,6 @@ from meshq.adapters.clock import ManualClock
 from meshq.core.instances import Instance, Load, Snapshot
 from meshq.core.picture_format import KeptPicture
 from meshq.core.reports import Report
-from meshq.messaging.sender import Usage
 from meshq.ports import RegistryAway
 from meshq.settings import load
 from meshq_sidecar.membership.place import FIRST_LOOK, Membership
@@ -54,7 +53,6 @@ def place(registry: ToldRegistry, clock: ManualClock, disk: Disk | None = None) 
         drain=nothing,
         load=Load,
         report=Report,
-        usage=Usage(),
     )
 
 

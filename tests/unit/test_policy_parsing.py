@@ -8,8 +8,9 @@ import pytest
 from ruamel.yaml import YAML
 
 from meshq.adapters.redis.records import read_policy
+from meshq.core.maps import BadMap
 from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.policy_parsing import BadPolicy, doubts, parse_policy, parse_retry, policy_as_json
+from meshq.core.policy_parsing import doubts, parse_policy, parse_retry, policy_as_json
 
 NOW = 1_800_000_000_000
 SUNSET = int(datetime(2027, 1, 31, tzinfo=UTC).timestamp()) * 1000
@@ -34,7 +35,7 @@ def read(**keys: Any) -> Policy:
 
 
 def faults(data: object) -> dict[str, str]:
-    with pytest.raises(BadPolicy) as caught:
+    with pytest.raises(BadMap) as caught:
         parse_policy("orders", data, now_ms=NOW)
     assert all(f"{key}: {said}" if key else said in str(caught.value) for key, said in caught.value.faults)
     return dict(caught.value.faults)
@@ -254,7 +255,6 @@ def test_an_empty_allow_list_allows_nobody() -> None:
         ("3", RetryPolicy(3)),
         ({"attempts": 1}, RetryPolicy(1)),
         ({"delays": ["12d", "1500ms"]}, RetryPolicy(5, (12 * 86_400.0, 1.5))),
-        (RetryPolicy(2), RetryPolicy(2)),
     ],
 )
 def test_retries(value: object, retry: RetryPolicy) -> None:

@@ -18,7 +18,6 @@ from meshq.cli import asking, commands, reach
 from meshq.cli.asking import ask, request
 from meshq.cli.direct import Direct
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.names import EventAddress
 from meshq.dev.state import FILE, FOLDER
 
 
@@ -177,7 +176,7 @@ class Slow:
 
     def get(self, path: str, query: object) -> Any: ...
     def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse: ...  # type: ignore[empty-body]
-    def publish(self, request: HttpRequest, event: EventAddress) -> HttpResponse: ...  # type: ignore[empty-body]
+    def publish(self, request: HttpRequest) -> HttpResponse: ...  # type: ignore[empty-body]
     def close(self) -> None: ...
 
     def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:

@@ -30,7 +30,7 @@ from meshq.core.reports import (
     decode_report,
     encode_report,
 )
-from meshq.ports import Spooled
+from meshq.ports import Announced, Spooled
 from meshq.settings import load, with_instance
 from meshq.testing import TestMesh, run
 from meshq_sidecar.app import Sidecar
@@ -50,7 +50,7 @@ counts = st.integers(0, 2**63)
 seconds = st.floats(0, 1e12)
 topics = st.from_regex(r"[a-z]{1,8}\.v[0-9]{1,3}", fullmatch=True)
 reports = st.builds(
-    bounded,
+    Report,
     st.dictionaries(
         topics, st.builds(Work, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts), max_size=20
     ),
@@ -58,10 +58,10 @@ reports = st.builds(
     st.dictionaries(topics, counts, max_size=20),
     st.integers(0, 10_000),
     st.dictionaries(topics, counts, max_size=20),
-    st.lists(topics, max_size=3),
-    st.lists(st.text(max_size=5), max_size=3),
-    st.none() | st.builds(Unready, st.text(max_size=5), seconds),
-)
+    st.lists(topics, max_size=3).map(tuple),
+    st.lists(st.text(max_size=5), max_size=3).map(tuple),
+    unready=st.none() | st.builds(Unready, st.text(max_size=5), seconds),
+).map(bounded)
 ANYTHING = st.recursive(
     st.none() | st.booleans() | st.integers(-5, 2**63) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
     lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=3), inner, max_size=4),
@@ -131,11 +131,13 @@ def test_what_is_no_report_is_refused(content: object) -> None:
 def test_only_the_busiest_topics_are_told() -> None:
     many = range(2 * MAX_TOPICS)
     report = bounded(
-        {f"w.v{n}": Work(handled=n) for n in many},
-        {f"c.v{n}": Calls(sent=n) for n in many},
-        {f"s.v{n}": n for n in many},
-        16,
-        {f"r.v{n}": n for n in many},
+        Report(
+            {f"w.v{n}": Work(handled=n) for n in many},
+            {f"c.v{n}": Calls(sent=n) for n in many},
+            {f"s.v{n}": n for n in many},
+            16,
+            {f"r.v{n}": n for n in many},
+        )
     )
     busiest = range(MAX_TOPICS, 2 * MAX_TOPICS)
     assert set(report.work) == {f"w.v{n}" for n in busiest}
@@ -149,7 +151,7 @@ def test_only_the_busiest_topics_are_told() -> None:
 
 def test_whatever_an_app_says_of_its_health_can_be_told() -> None:
     """The app's JSON may have half of a surrogate pair, which is no text."""
-    report = bounded({}, {}, {}, 0, {}, unready=Unready("\ud800" + "x" * 1000, 1.0))
+    report = bounded(Report(unready=Unready("\ud800" + "x" * 1000, 1.0)))
     assert decode_report(encode_report(report)).unready == Unready("?" + "x" * (MAX_TEXT - 1), 1.0)
 
 
@@ -297,6 +299,26 @@ def test_what_an_earlier_process_left_is_reported_and_sent_without_anything_new(
     asyncio.run(inside())
 
 
+def test_self_says_why_messages_do_not_leave_the_spool(tmp_path: Path) -> None:
+    async def inside() -> None:
+        clock = SystemClock()
+        spool, fates = DiskSpool(tmp_path, 2**20), Recorder[Spooled]()
+        spool.append(work(1), fates)
+        await fates.count(1)
+        await spool.close()
+        hub, store, registry = EmbeddedHub(None, clock), EmbeddedStore(clock), EmbeddedRegistryHub(clock)
+        settings = load({**shop_settings(tmp_path), "MESHQ_DRAIN_TIMEOUT": "1s"})
+        sidecar = Sidecar(with_instance(settings), hub.connect("shop"), registry.connect(), store, clock)
+        await sidecar.start()
+        await until(lambda: "no queue takes it" in sidecar._status.as_json()["spool"]["fault"])
+        await sidecar.drain()
+        await sidecar.stop()
+        await hub.close()
+        await store.end()
+
+    asyncio.run(inside())
+
+
 def test_what_it_waits_for_is_woken_and_reported_until_somebody_is_there(tmp_path: Path) -> None:
     async def inside() -> None:
         clock = SystemClock()
@@ -305,9 +327,11 @@ def test_what_it_waits_for_is_woken_and_reported_until_somebody_is_there(tmp_pat
         registry.deregister("billing", "billing-1", registry.register(billing))
         settings = load({**shop_settings(tmp_path), "MESHQ_WAIT_FOR": "billing"})
         sidecar = Sidecar(with_instance(settings), hub.connect("shop"), registry.connect(), store, clock)
-        before, _ = await registry.woken("", 0)
+        before, _ = await registry.announced(Announced.WAKES, "", 0)
         await sidecar.start()
-        assert await registry.woken(before, 10) == (ANY, ("billing.v1",)), "which needs no figures of the broker"
+        assert await registry.announced(Announced.WAKES, before, 10) == (ANY, ("billing.v1",)), (
+            "which needs no figures of the broker"
+        )
         await until(lambda: [each.report.awaits for each in registry.reports()] == [("billing.v1",)])
         (told,) = registry.reports()
         assert told.report.unready is not None

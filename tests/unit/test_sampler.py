@@ -8,6 +8,7 @@ import pytest
 from meshq.core.instances import State
 from meshq.core.policy_parsing import parse_policy
 from meshq.core.scaling.values import EVERY, ScalingPolicy
+from meshq.ports import Announced
 from meshq.scaling.figures import NO_WISHES, Wishes
 from meshq.scaling.sampler import AGAIN, ANSWERS_WITHIN, WAKES_WAIT, Sampler
 from meshq.tasks import Tasks
@@ -158,7 +159,7 @@ def test_a_wake_does_not_wait_for_the_next_look() -> None:
     async def story(mesh: SampledMesh) -> None:
         sampler, tasks, heard = await asleep(mesh)
         now = mesh.clock.monotonic()
-        mesh.registry.wake([TOPIC, "nobody.v1"])
+        mesh.registry.announce(Announced.WAKES, [TOPIC, "nobody.v1"])
         await until(lambda: heard)
         ((at, topic),) = heard
         assert (topic, at - now < 0.1) == (TOPIC, True)
@@ -174,7 +175,7 @@ def test_a_wake_long_after_the_last_is_heard_too() -> None:
     async def story(mesh: SampledMesh) -> None:
         sampler, tasks, _ = await asleep(mesh)
         await pass_time(2.5 * WAKES_WAIT)
-        mesh.registry.wake([TOPIC])
+        mesh.registry.announce(Announced.WAKES, [TOPIC])
         await pass_time(0.1)
         assert desired(sampler) == 1
         await tasks.close()
@@ -187,7 +188,7 @@ def test_wakes_are_heard_again_when_the_registry_is_back() -> None:
         sampler, tasks, _ = await asleep(mesh)
         mesh.asked.away = "the registry is away"
         await pass_time(WAKES_WAIT + 5.0)
-        mesh.registry.wake([TOPIC])
+        mesh.registry.announce(Announced.WAKES, [TOPIC])
         await pass_time(3.0)
         assert desired(sampler) == 0
         mesh.asked.away = ""
@@ -205,7 +206,7 @@ def test_a_wake_of_what_is_there_changes_nothing() -> None:
         tasks.start(sampler.run(), "look")
         await until(lambda: sampler.pass_seconds is not None)
         sampler.on_change(heard.append)
-        mesh.registry.wake([TOPIC])
+        mesh.registry.announce(Announced.WAKES, [TOPIC])
         await pass_time(1.0)
         assert (heard, desired(sampler)) == ([], 1)
         await tasks.close()

@@ -16,13 +16,13 @@ from typer.testing import CliRunner, Result
 
 from meshq.adapters.kubernetes import EXTERNAL_METRICS
 from meshq.adapters.metrics import SignalMetrics
-from meshq.cli.scale_manifest import manifest
+from meshq.cli.scale import manifest
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
-from meshq.scaling.direct.deployments import ScaledDeployment, parse_targets
+from meshq.scaling.direct import ScaledDeployment, parse_targets
 from meshq.scaling.external_metrics import GROUP_VERSION, METRICS
-from meshq.scaling.figures import GAUGES, LABELS, Wishes, rows
+from meshq.scaling.figures import GAUGES, LABELS, Wishes, rows, values
 from meshq.scaling.keda import Trigger, read
-from meshq.scaling.manifests.plan import METRIC, SERIES
+from meshq.scaling.manifests import METRIC, SERIES
 from tests.told_signals import ToldSignals, signal
 
 MODELS = {
@@ -290,7 +290,7 @@ def test_the_registered_api_is_the_one_that_is_served_and_looked_up() -> None:
 def test_the_metric_and_the_series_are_what_the_servers_have() -> None:
     shown = SignalMetrics(GAUGES, LABELS, lambda: rows(ToldSignals(signal("orders", 2, 3))), lambda: None, "1.2.3")
     assert f'\n{SERIES}{{service="orders",topic="orders.v2",version="2"}} 3.0\n' in shown.render().decode()
-    assert METRICS[METRIC](signal("orders", 2, 3)) == 3
+    assert values(signal("orders", 2, 3))[METRICS[METRIC]] == 3
 
 
 # --- all of them ------------------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshq.cli.scale import status_table, terms_table
-from meshq.cli.writing import as_text
+from meshq.cli.show import as_text
 from meshq.scaling import http
 from tests.told_signals import AWAY, never_counted, signal, stale
 

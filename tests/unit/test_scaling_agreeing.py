@@ -2,6 +2,7 @@
 
 from meshq.core.policy_parsing import parse_policy
 from meshq.core.scaling.values import EVERY
+from meshq.ports import Announced
 from meshq.scaling.agreeing import ORDERED_WITHIN
 from meshq.scaling.figures import NO_WISHES, Wishes
 from meshq.scaling.sampler import Sampler
@@ -127,7 +128,7 @@ def test_a_wake_is_not_undone_by_who_did_not_hear_of_it_yet() -> None:
         tasks.start(younger.run(), "look")
         await until(lambda: younger.pass_seconds is not None)
         assert desired(younger) == 0
-        mesh.registry.wake([TOPIC])
+        mesh.registry.announce(Announced.WAKES, [TOPIC])
         await pass_time(0.1)
         assert desired(younger) == 1
         await tasks.close()

@@ -19,9 +19,8 @@ from meshq.core.names import Version, instance_id
 from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, host_part, planned, pod_of
 from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
 from meshq.ports import RegistryAway
-from meshq.scaling.direct.deployments import DirectScaler, ScaledDeployment, parse_target, parse_targets
-from meshq.scaling.direct.drains import PATIENCE, Drains
-from meshq.scaling.external_metrics import external_metrics_owner
+from meshq.scaling.direct import PATIENCE, DirectScaler, Drains, ScaledDeployment, parse_target, parse_targets
+from meshq.scaling.external_metrics import why_not_served
 from meshq.scaling.figures import NO_WISHES, Signal, Wishes
 from meshq.tasks import Tasks
 from tests.doubles import until
@@ -667,7 +666,7 @@ def test_external_metrics_are_served_only_where_nobody_else_does(
     async def story() -> str:
         async with rig(tmp_path) as shop:
             shop.api.external_metrics = there
-            return await external_metrics_owner(shop.cluster, "meshq/meshq-signals")
+            return why_not_served(await shop.cluster.external_metrics(), "meshq/meshq-signals")
 
     sentence = asyncio.run(story())
     assert sentence.startswith(refused)

@@ -37,8 +37,7 @@ def work(
     mesh, picture = MeshFigures(queues, reports), Snapshot(1, {"orders": ServiceRecord("orders", majors, tuple(there))})
     found = {}
     for topic in topics(picture):
-        shared = messages(topic, mesh)
-        found[topic.name] = (None if shared is None else shared.waiting, besides(topic, mesh))
+        found[topic.name] = (messages(topic, mesh).waiting, besides(topic, mesh))
     return found
 
 

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core.policy_parsing import BadPolicy, parse_policy, policy_as_json
+from meshq.core.maps import BadMap
+from meshq.core.policy_parsing import parse_policy, policy_as_json
 from meshq.core.scaling.policy import policy_as_json as version_as_json
 from meshq.core.scaling.policy import read_policy, read_scaling, scaling_as_json
 from meshq.core.scaling.values import Scaling, ScalingPolicy
@@ -75,7 +76,7 @@ def test_numbers_may_be_text_as_in_the_metadata_of_keda() -> None:
     ],
 )
 def test_what_is_wrong_is_said(given: Any, where: str, said: str) -> None:
-    with pytest.raises(BadPolicy) as caught:
+    with pytest.raises(BadMap) as caught:
         read_scaling(given)
     ((key, message), *others) = caught.value.faults
     assert (key, others) == (where, [])
@@ -83,6 +84,6 @@ def test_what_is_wrong_is_said(given: Any, where: str, said: str) -> None:
 
 
 def test_all_faults_at_once() -> None:
-    with pytest.raises(BadPolicy) as caught:
+    with pytest.raises(BadMap) as caught:
         read_scaling({"wait": "x", "max": "y", "versions": {"1": {"min": "z"}}})
     assert {key for key, _ in caught.value.faults} == {"wait", "max", "versions.1.min"}

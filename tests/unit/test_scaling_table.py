@@ -59,16 +59,16 @@ def test_in_the_order_of_services_and_majors() -> None:
     topics = [Topic(name, major, f"{name}.v{major}", "1.0.0", ()) for name, major in (("b", 10), ("b", 2), ("a", 1))]
     looks = Looks(*topics)
     looks.look()
-    assert looks.table.names() == ["a.v1", "b.v2", "b.v10"]
-    assert looks.table.of_service("b") == ["b.v2", "b.v10"]
-    assert looks.table.of_service("c") == []
+    assert [each.topic for each in looks.table.signals()] == ["a.v1", "b.v2", "b.v10"]
+    assert [each.topic for each in looks.table.signals("b")] == ["b.v2", "b.v10"]
+    assert looks.table.signals("c") == []
 
 
 def test_a_topic_that_is_gone_is_forgotten() -> None:
     looks = Looks(ORDERS)
     looks.look()
     looks.table.take([], {}, looks.at_ms)
-    assert looks.table.names() == []
+    assert looks.table.signals() == []
     assert looks.table.signal("orders.v2") is None
 
 

@@ -7,8 +7,7 @@ from meshq.core.names import parse_version
 from meshq.core.scaling.values import EVERY, Sample, ScalingPolicy
 from meshq.scaling.sampler import COMES_WITHIN, Sleeping
 from meshq.scaling.table import SignalTable
-from meshq.scaling.whole import Wholes, wholes
-from meshq.scaling.workloads import topics
+from meshq.scaling.workloads import Wholes, topics, wholes
 from tests.scaling_group import NOTHING
 
 

@@ -22,16 +22,16 @@ def said(needs: Needs, work: GroupLoad | None = WORK, held: str = "", **sample: 
 @pytest.mark.parametrize(
     ("needs", "work", "reason"),
     [
-        (Needs(2, 3, 0), WORK, "40 messages wait, the oldest for 2.2 s of 10 s, and 12.5 a second come: 3 replicas work off in time what is there"),
-        (Needs(2, 3, 0), WORK._replace(age=math.inf), "40 messages wait, the oldest for longer than is remembered, and 12.5 a second come: 3 replicas work off in time what is there"),
-        (Needs(0, 1, 0), WORK._replace(waiting=1.0), "1 message waits, the oldest for 2.2 s of 10 s, and 12.5 a second come: 1 replica works off in time what is there"),
+        (Needs(2, 3, 0), WORK, "40 messages wait, the oldest for 2.2 s of 10 s, and 12.5 a second come: 3 replicas work off the backlog in time"),
+        (Needs(2, 3, 0), WORK._replace(age=math.inf), "40 messages wait, the oldest for longer than is remembered, and 12.5 a second come: 3 replicas work off the backlog in time"),
+        (Needs(0, 1, 0), WORK._replace(waiting=1.0), "1 message waits, the oldest for 2.2 s of 10 s, and 12.5 a second come: 1 replica works off the backlog in time"),
         (Needs(3, 2, 0), WORK, "12.5 messages a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
         (Needs(1, 0, 1), WORK, "12.5 messages a second of 0.2 s each, 4 at once a replica: 1 replica keeps up"),
         (Needs(1, 0, 3), WORK._replace(service=60.0), "3 messages of 60 s each keep 3 replicas busy"),
         (Needs(0, 0, 1), WORK._replace(service=60.0, at_work=1.0), "1 message of 60 s keeps 1 replica busy"),
         (Needs(0, 0, 1), WORK._replace(service=60.0, at_work=4.0), "4 messages of 60 s each keep 1 replica busy"),
         (Needs(3, 2, 0), WORK._replace(rate=1.0), "1 message a second of 0.2 s each, 4 at once a replica: 3 replicas keep up"),
-        (Needs(2, 3, 0), WORK._replace(rate=1.0), "40 messages wait, the oldest for 2.2 s of 10 s, and 1 a second comes: 3 replicas work off in time what is there"),
+        (Needs(2, 3, 0), WORK._replace(rate=1.0), "40 messages wait, the oldest for 2.2 s of 10 s, and 1 a second comes: 3 replicas work off the backlog in time"),
         (Needs(0, 0, 0), WORK, "there is nothing to do"),
         (Needs(0, 0, 0), None, "there is nothing to do"),
     ],
@@ -42,10 +42,10 @@ def test_what_decides(needs: Needs, work: GroupLoad | None, reason: str) -> None
 
 def test_what_is_there_while_nobody_knows_what_it_takes() -> None:
     first = Needs(0, 1, 0)
-    assert said(first, None, waiting=1) == "1 message is there, and what one takes is not known yet"
+    assert said(first, None, waiting=1) == "1 message is there, and the time per message is not known yet"
     assert (
         said(first, None, waiting=3, in_flight=2, spooled=1)
-        == "6 messages are there, and what one takes is not known yet"
+        == "6 messages are there, and the time per message is not known yet"
     )
 
 
@@ -80,12 +80,15 @@ def test_an_age_beyond_memory_is_no_figure() -> None:
 
 def test_what_is_missing() -> None:
     no_counts, no_registry = replaced(NOTHING, **NO_COUNTS), replaced(NOTHING, **NO_REGISTRY)
-    assert stale(3, no_counts).reason == "the broker does not say how many messages there are: what is there stays"
+    assert (
+        stale(3, no_counts).reason
+        == "the broker does not say how many messages there are: the replicas stay as they are"
+    )
     assert unknown(no_registry).reason == (
-        "the registry does not say how many instances there are, and it was not known before either"
+        "the registry does not say how many instances there are, and there is no earlier figure"
     )
     old = replaced(NOTHING, at=BEGIN + 42.0)
-    assert stale(3, old).reason == "the broker's counts are 42 s old: what is there stays"
+    assert stale(3, old).reason == "the broker's counts are 42 s old: the replicas stay as they are"
     assert (stale(3, old).desired, stale(3, old).held, stale(3, old).stale) == (3, "stale", True)
     assert (unknown(old).desired, unknown(old).stale) == (None, True)
 

@@ -199,7 +199,7 @@ def test_what_it_becomes(body: bytes | None, content_type: str, wanted: Any, val
 def test_what_is_wrong_with_it(body: bytes | None, content_type: str, wanted: Any, status: int, detail: str) -> None:
     with pytest.raises(Invalid) as caught:
         decode(body, content_type, wanted)
-    problem = caught.value.problem
+    problem = caught.value
     assert (problem.code, problem.status) == ("invalid", status)
     assert problem.detail.startswith(detail)
 
@@ -211,7 +211,7 @@ def test_parameters() -> None:
     assert convert(["red"], Colour, "colour") is Colour.RED
     with pytest.raises(Invalid) as caught:
         convert(["-1"], Annotated[int, Field(gt=0)], "id")
-    assert caught.value.problem.fields["errors"] == [
+    assert caught.value.fields["errors"] == [
         {"loc": ["id"], "msg": "Input should be greater than 0", "type": "greater_than"}
     ]
 

@@ -113,7 +113,8 @@ def test_what_a_signature_says() -> None:
     handler = read(function, Template("/orders/{id}"))
     assert [each.name for each in handler.path] == ["id"]
     assert [(each.name, each.required) for each in handler.query] == [("limit", False), ("kind", False)]
-    assert (handler.body, handler.body_name, handler.body_required) == (Order, "order", True)
+    assert handler.body is not None
+    assert (handler.body.type, handler.body.argument, handler.body.required) == (Order, "order", True)
     assert (handler.context_name, handler.returns, handler.is_async, handler.doc) == ("ctx", list[Order], False, "Doc.")
 
 

@@ -1,8 +1,11 @@
 """The SDK is light: an app that imports it loads none of what the mesh's own programs need, and nothing that it does not use yet."""
 
 import json
+import re
 import subprocess
 import sys
+from importlib.metadata import packages_distributions
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -55,6 +58,18 @@ def test_it_loads_about_as_fast_as_asyncio_does() -> None:
 def test_the_sidecar_loads_nothing_of_the_sdk_and_dnspython_only_for_a_question() -> None:
     found = answer("import json, sys, meshq, meshq_sidecar.app; print(json.dumps(sorted(sys.modules)))")
     assert not [name for name in found if name == "dns" or name.startswith(("dns.", "meshq.sdk"))]
+
+
+def test_the_sidecar_loads_only_packages_that_its_image_has() -> None:
+    """The tests' environment has every extra, and would hide such an import."""
+    script = "import json, sys; before = set(sys.modules); import meshq_sidecar.app"
+    found = answer(f"{script}; print(json.dumps(sorted(set(sys.modules) - before)))")
+    lock = (Path(__file__).parents[2] / "sidecar" / "requirements.lock").read_text()
+    locked = {"meshq", *re.findall(r"^[a-z0-9-]+", lock, re.MULTILINE)}
+    packages = packages_distributions()
+    loaded = {re.sub(r"[._]", "-", each.lower()) for name in found for each in packages.get(name, ())}
+    assert "httptools" in loaded
+    assert loaded <= locked
 
 
 SETTINGS = {

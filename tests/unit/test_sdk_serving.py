@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from meshq import Mesh, MeshError, Service
-from meshq.sdk.dispatch import EVENTS_PATH
+from meshq.core.known_subscriptions import EVENTS_PATH
 from meshq.sdk.serving import Serving
 from meshq.testing import TestMesh, run
 from tests.doubles import until

@@ -12,8 +12,8 @@ from meshq.core.http import HttpResponse
 from meshq.core.instances import Instance, Pause, State
 from meshq.core.names import Version
 from meshq.core.self_requests import MAX_METADATA, MAX_PAIRS, parse_patch, parse_pause, patched
-from meshq_sidecar.api.self import SelfApi
-from meshq_sidecar.membership.pausing import HeldPause, Pauses
+from meshq_sidecar.api.status import SelfApi
+from meshq_sidecar.membership.pausing import HeldPause, Pausing
 from tests.one_exchange import OneExchange
 from tests.virtual_time import run
 
@@ -21,12 +21,13 @@ from tests.virtual_time import run
 class World:
     def __init__(self) -> None:
         self.clock = ManualClock()
-        self.pauses = Pauses(self.clock, lambda: None)
+        self.own, self.ordered = Pausing(self.clock, lambda: None), Pausing(self.clock, lambda: None)
         self.metadata: Mapping[str, str] = {"zone": "a"}
         self.capacity: int | None = None
         self.api = SelfApi(
             lambda: {"metadata": dict(self.metadata)},
-            self.pauses,
+            self.own,
+            self.ordered,
             self,  # type: ignore[arg-type]  # as much of Registration as is asked for here
             self._limit,
         )
@@ -63,11 +64,11 @@ class World:
 def test_pausing_and_resuming() -> None:
     world = World()
     assert world.ask("POST", "pause", {"reason": "lunch", "for": "5m"}).status == 200
-    assert world.pauses.own == HeldPause("lunch", world.clock.monotonic() + 300)
+    assert world.own.held == HeldPause("lunch", world.clock.monotonic() + 300)
     assert world.ask("POST", "pause").status == 200
-    assert world.pauses.own == HeldPause("", None)
+    assert world.own.held == HeldPause("", None)
     assert world.ask("POST", "resume").status == 200
-    assert world.pauses.own is None
+    assert world.own.held is None
     assert world.ask("POST", "resume").status == 200
 
 
@@ -79,7 +80,7 @@ def test_an_operators_pause_is_not_lifted_by_the_app(until_ms: int | None, said:
     world = World()
 
     async def order() -> None:
-        world.pauses.obey(Pause("incident", until_ms))
+        world.ordered.obey(Pause("incident", until_ms))
 
     run(world.clock, order())
     world.ask("POST", "pause")
@@ -87,7 +88,7 @@ def test_an_operators_pause_is_not_lifted_by_the_app(until_ms: int | None, said:
     assert code == "denied"
     for part in ("operator", "incident", said, "meshq resume shop-1"):
         assert part in detail
-    assert (world.pauses.own, world.pauses.ordered is None) == (None, False)
+    assert (world.own.held, world.ordered.held is None) == (None, False)
 
 
 def test_describing_itself() -> None:

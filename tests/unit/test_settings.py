@@ -200,7 +200,7 @@ BAD: list[tuple[str, str, str]] = [
 @pytest.mark.parametrize(("name", "text", "says"), BAD, ids=[f"{n}={t}" for n, t, _ in BAD])
 def test_a_bad_value_is_named_with_what_to_give(name: str, text: str, says: str) -> None:
     (fault,) = faults(REQUIRED | {f"MESHQ_{name}": text})
-    assert fault.name == f"MESHQ_{name}"
+    assert fault.place == f"MESHQ_{name}"
     with pytest.raises(BadSettings, match=says):
         load(REQUIRED | {f"MESHQ_{name}": text})
 
@@ -217,7 +217,7 @@ def test_all_faults_at_once() -> None:
             "MESHQ_CONFIG": "/no/such/file.yaml",
         }
     )
-    shown = {fault.name.partition(" ")[0] for fault in found}
+    shown = {fault.place.partition(" ")[0] for fault in found}
     assert shown == {
         "MESHQ_SERVICE", "MESHQ_SERVICE_VERSION", "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL", "MESHQ_APP_TIMEOUT", "MESHQ_PORT",
         "MESHQ_APP_PROT", "MESHQ_TLS_KEY", "MESHQ_CONFIG",
@@ -239,7 +239,7 @@ def test_all_faults_at_once() -> None:
     ],
 )
 def test_a_port_is_used_once(more: dict[str, str], name: str) -> None:
-    assert [fault.name for fault in faults(REQUIRED | more)] == [name]
+    assert [fault.place for fault in faults(REQUIRED | more)] == [name]
 
 
 def test_a_free_port_may_be_asked_for_twice() -> None:
@@ -253,7 +253,7 @@ def test_a_free_port_may_be_asked_for_twice() -> None:
 )
 def test_what_needs_queues_for_durable_messages(more: dict[str, str]) -> None:
     (fault,) = faults(REQUIRED | {"MESHQ_DURABLE": "0"} | more)
-    assert ([fault.name], fault.message) == (list(more), "needs MESHQ_DURABLE=1")
+    assert ([fault.place], fault.message) == (list(more), "needs MESHQ_DURABLE=1")
 
 
 def test_a_certificate_is_both_files(tmp_path: Path) -> None:
@@ -332,7 +332,7 @@ def test_a_bad_line_in_a_file(tmp_path: Path, line: str, name: str, says: str) -
     file = tmp_path / "sidecar.yaml"
     file.write_text(line)
     (fault,) = faults(REQUIRED | {"MESHQ_CONFIG": str(file)})
-    assert fault.name == name
+    assert fault.place == name
     assert says in fault.message
 
 
@@ -355,7 +355,7 @@ def test_a_file_that_cannot_be_used(tmp_path: Path, content: bytes, says: str) -
     file = tmp_path / "sidecar.yaml"
     file.write_bytes(content)
     (fault,) = faults(REQUIRED | {"MESHQ_CONFIG": str(file)})
-    assert fault.name == "MESHQ_CONFIG"
+    assert fault.place == "MESHQ_CONFIG"
     assert says in fault.message
     assert "s3cret" not in fault.message
 
@@ -422,7 +422,7 @@ SECRET = "pa55word"
 )  # fmt: skip
 @pytest.mark.parametrize("name", ["MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL"])
 def test_a_password_is_never_in_a_fault(url: str, name: str) -> None:
-    assert [fault.name for fault in faults(REQUIRED | {name: url})] == [name]
+    assert [fault.place for fault in faults(REQUIRED | {name: url})] == [name]
     assert SECRET not in str(BadSettings(faults(REQUIRED | {name: url})))
 
 

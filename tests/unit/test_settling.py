@@ -354,7 +354,7 @@ def test_several_that_could_not_be_read_do_not_stand_for_each_other() -> None:
 def test_the_settler_says_when_nothing_is_on_its_way() -> None:
     async def test(world: World) -> None:
         one, told = world.one, list[int]()
-        one.settler.emptied = lambda: told.append(len(one.settler))
+        one.settler.emptied = lambda: told.append(len(one.settler._moves))
         one.broker.held[topology.REPLIES] = []
         world.send(SENT)
         world.send(SENT._replace(id="m2"))
@@ -363,7 +363,7 @@ def test_the_settler_says_when_nothing_is_on_its_way() -> None:
         await settle()
         second.ok()
         await settle()
-        assert (told, len(one.settler)) == ([], 2)
+        assert (told, len(one.settler._moves)) == ([], 2)
         one.broker.tell(topology.REPLIES)
         assert told == [0]
         assert [type(result) for result in (await world.result(), await world.result())] == [Response] * 2

@@ -32,6 +32,11 @@ from tests.servers.processes import free_port
 ASK = b"GET /v1/link HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: meshq-link/1\r\n"
 
 
+async def gone(way: LinkWay) -> None:
+    assert way._link is not None
+    await way._link.closed.wait()
+
+
 class World:
     """The sidecar of `orders`, which has no port unless `settings` say so."""
 
@@ -162,7 +167,7 @@ def test_an_app_without_a_port_serves_from_its_first_link_on(loop: str) -> None:
                 return None if told is None else told.why
 
             worker.leave()
-            await worker.gone()
+            await gone(worker)
             await until(lambda: world.state == "unhealthy")
             await until(lambda: unready() == "the app has no link open")
             waiting = asyncio.ensure_future(caller.ask(call(b"/later"), PATIENCE))
@@ -232,7 +237,7 @@ def test_it_stops_while_a_link_is_being_taken_up() -> None:
         await world.sidecar.start()
         way = await world.link(answering)
         await world.close()
-        await within(way.gone())
+        await within(gone(way))
 
     scene(story)
 
@@ -308,7 +313,7 @@ def test_workers_share_the_work_and_one_may_leave() -> None:
             for exchange in one.asked + two.asked:
                 exchange.respond(ok())
             assert [answer.status for answer in await asyncio.gather(*calls)] == [200] * 8
-            await within(leaving.gone())
+            await within(gone(leaving))
             last = asyncio.ensure_future(caller.ask(call(), PATIENCE))
             await until(lambda: len(two.asked) == 5)
             two.asked[4].respond(ok())
@@ -363,7 +368,7 @@ def test_draining_takes_nothing_new_and_finishes_what_links_have() -> None:
             served.asked[0].respond(ok(b"done"))
             assert (await first).body == b"done"
             await within(ending)
-            await within(asyncio.gather(worker.gone(), caller.gone()))
+            await within(asyncio.gather(gone(worker), gone(caller)))
             with pytest.raises(NotSent):
                 await worker.ask(GET, PATIENCE)
 
@@ -378,7 +383,7 @@ def test_what_a_sidecar_that_leaves_was_asked_it_answers_though_more_is_asked() 
             worker = await world.serving(answering)
             await worker.close()
             reach = SidecarAddress("127.0.0.1", world.port, health_timeout=2)
-            transport = Transport(reach, lambda: LinkWay(reach, None), lambda: LinkWay(reach, None))
+            transport = Transport(reach, lambda link: LinkWay(reach, None))
             waits = call()._replace(headers=[(b"Meshq-Timeout", b"1500ms")])
             first = asyncio.ensure_future(transport.ask(waits, PATIENCE))
             await until(lambda: len(world.sidecar.caller.waited) == 1)

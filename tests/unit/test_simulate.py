@@ -9,8 +9,7 @@ import pytest
 
 from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
 from meshq.scaling.simulate.cluster import SimulatedCluster
-from meshq.scaling.simulate.outcomes import Change, reversals
-from meshq.scaling.simulate.runs import SimulatedRun
+from meshq.scaling.simulate.runs import Change, SimulatedRun, reversals
 from meshq.scaling.simulate.traces import Outage, Span, Trace
 from tests.bench.scaling.rules import Ours
 from tests.bench.scaling.seen import SimulatedLook

@@ -13,18 +13,18 @@ from meshq.scaling import http
 from meshq.scaling.simulate.recording import (
     Counts,
     Look,
-    Recorded,
     RecordedWork,
     Recording,
     Takes,
+    empty_trace,
     look_of,
-    recorded,
     service_times,
+    usual_takes,
 )
 from meshq.scaling.simulate.traces import Outage, Span, Trace, read, write
 from tests.told_signals import never_counted, signal
 
-ABOUT = Recorded("orders.v2", ScalingPolicy(wait=5.0), slots=4, replicas=2, startup=7.0, takes=None)
+ABOUT = Trace("orders.v2", (), 0.0, policy=ScalingPolicy(wait=5.0), slots=4, replicas=2, startup=7.0)
 WORK = RecordedWork(0.0, 0.0, 0.0)
 USUAL = Takes(1.0)
 
@@ -52,8 +52,7 @@ def recording_of(*looks: Look) -> Recording:
 
 
 def trace_of(*looks: Look, takes: Takes | None = USUAL) -> Trace:
-    about = Recorded(ABOUT.name, ABOUT.policy, ABOUT.slots, ABOUT.replicas, ABOUT.startup, takes)
-    trace = recording_of(*looks).trace(about)
+    trace = recording_of(*looks).trace(ABOUT, takes)
     assert trace is not None
     return trace
 
@@ -176,7 +175,7 @@ def test_what_nobody_has_done_yet_takes_as_long_as_the_last_or_as_before() -> No
     trace = trace_of(counted(0, 0, work=WORK), counted(5, 30, 16, 4, work), takes=Takes(9.0))
     assert [service for _, service in trace.arrivals] == [2.0] * 30
     assert trace_of(counted(0, 0), counted(5, 3, 3), takes=Takes(9.0)).service == 9.0
-    assert recording_of(counted(0, 0), counted(5, 3, 3)).trace(ABOUT) is None
+    assert recording_of(counted(0, 0), counted(5, 3, 3)).trace(ABOUT, None) is None
 
 
 def test_sums_that_begin_anew_are_left_out() -> None:
@@ -226,14 +225,13 @@ def test_what_is_no_row_of_this_version_is_refused() -> None:
 
 def test_the_rest_of_a_trace_comes_from_the_rows() -> None:
     known = {**row(), "serviceSeconds": 0.05}
-    assert recorded(row(), known) == Recorded(
-        "orders.v2-20330518-033320", ScalingPolicy(), 16, 2, 4.5, Takes(0.05, 0.4)
-    )
+    assert empty_trace(row(), known) == Trace("orders.v2-20330518-033320", (), 0.0, 16, 2, ScalingPolicy(), 4.5)
+    assert usual_takes(known) == Takes(0.05, 0.4)
     own = {**row(), "policy": {"wait": "3s", "quantile": 0.9, "min": 1, "max": 7, "lead": "20s", "later": "1s"}}
-    found = recorded(row(), own)
+    found = empty_trace(row(), own)
     assert (found.policy, found.startup) == (ScalingPolicy(wait=3.0, quantile=0.9, min=1, max=7, lead=20.0), 20.0)
-    assert found.takes is None
-    bare = recorded({**row(), "terms": {}}, {**row(), "terms": {}})
+    assert usual_takes(own) is None
+    bare = empty_trace({**row(), "terms": {}}, {**row(), "terms": {}})
     assert (bare.slots, bare.replicas, bare.startup) == (1, 0, 12.0)
 
 

@@ -10,7 +10,7 @@ import typer
 from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
-from meshq.cli.simulate import simulate
+from meshq.cli.scale import simulate
 from meshq.core.scaling.values import ScalingPolicy
 from meshq.scaling.simulate.traces import Trace, write
 
@@ -66,7 +66,7 @@ def test_a_policy_overrules_the_trace(file: str) -> None:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--policy", "wait"], "'wait' is not such as wait=10s"),
+        (["--policy", "wait"], "'wait' is not a setting such as wait=10s"),
         (["--policy", "wait=10"], "is not a duration"),
         (["--policy", "speed=10"], "speed"),
     ],

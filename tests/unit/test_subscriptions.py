@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from meshq.core.maps import BadMap
 from meshq.core.message import Request
 from meshq.core.names import BadName, EventAddress, parse_event
 from meshq.core.subscription_parsing import (
-    BadSubscription,
     name_of,
     parse,
     parse_list,
@@ -23,7 +23,7 @@ SETTLED = Subscription("settled", Pattern("payments.settled"), "/on/settled")
 
 
 def faults(given: Any, name: str | None = None) -> list[tuple[str, str]]:
-    with pytest.raises(BadSubscription) as bad:
+    with pytest.raises(BadMap) as bad:
         parse(given, name)
     return bad.value.faults
 
@@ -188,7 +188,7 @@ def test_the_short_form(text: str, found: Subscription) -> None:
     "text", ["", "a", "a=b", "a:b", ":b=/x", "a:=/x", "a:b=", "a:b=x", "a:b=/x:any", "a:b.*=/x:replay"]
 )
 def test_what_is_not_of_the_short_form(text: str) -> None:
-    with pytest.raises(BadSubscription):
+    with pytest.raises(BadMap):
         parse_short(text)
 
 
@@ -198,7 +198,7 @@ def test_a_list_tells_every_fault() -> None:
         Subscription("s", Pattern("a"), "/x"),
         Subscription("t", Pattern("b"), "/y"),
     )
-    assert parse_list([SETTLED, "s:a=/x", {"event": "b", "path": "/y"}])[0] is SETTLED
+    assert parse_list([SETTLED.as_json(), "s:a=/x", {"event": "b", "path": "/y"}])[0] == SETTLED
     with pytest.raises(
         ValueError, match=r"'a': is not of the form.*entry 2: event: is required; 2 subscriptions are called 's'"
     ):

@@ -8,10 +8,10 @@ import pytest
 from textual.pilot import Pilot
 
 from meshq.cli.reach import ControlApi
+from meshq.cli.show import as_text
 from meshq.cli.top import views
 from meshq.cli.top.feed import Overview, Record
 from meshq.cli.top.screen import Confirmation, Rows, Top
-from meshq.cli.writing import as_text
 from meshq.core import topology
 from meshq.core.instances import State
 from tests.control_mesh import ControlMesh, control_mesh

@@ -140,6 +140,10 @@ def test_the_wait_for_an_attempt_comes_after_the_one_before_however_short_that_w
     ]
 
 
+def test_a_sidecar_that_names_no_time_for_the_next_attempt_breaks_no_trace() -> None:
+    assert compose(ID, [tried(code=500, then="again", again=None)], (), (), 10_000)["state"] == "waiting"
+
+
 def test_the_time_as_a_dead_letter_is_no_wait_in_the_queue() -> None:
     replayed = {"id": ID, "step": "replayed", "by": "meshq-control", "at": 9_000_000, "topic": "", "detail": ""}
     again = tried(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, then="done")

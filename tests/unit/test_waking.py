@@ -14,6 +14,7 @@ from meshq.core.policy import Policy, WhenAbsent
 from meshq.core.routing import Absent, Route, route
 from meshq.core.selectors import parse_address
 from meshq.messaging.waking import EVERY, MAX_TOPICS, Waking
+from meshq.ports import Announced
 from meshq.tasks import Tasks
 from meshq.testing import TestMesh, run
 from tests import virtual_time
@@ -166,10 +167,10 @@ async def test_a_call_to_a_service_at_zero_wakes_it_before_time_passes(waits: bo
     async with TestMesh() as mesh:
         await asleep(mesh)
         shop, registry = mesh.client("shop"), mesh._parts.registry
-        began, after = mesh.now, (await registry.woken("", 0))[0]
+        began, after = mesh.now, (await registry.announced(Announced.WAKES, "", 0))[0]
         call = shop.call("orders", "POST /create", timeout=30) if waits else shop.send("orders", "POST /create")
         task = asyncio.ensure_future(call)
-        _, topics = await mesh.watch(registry.woken(after, 1))
+        _, topics = await mesh.watch(registry.announced(Announced.WAKES, after, 1))
         assert topics == ("orders.v2",)
         assert mesh.now == began
         task.cancel()
@@ -181,11 +182,11 @@ async def test_a_call_that_fails_for_that_wakes_it_too() -> None:
     async with TestMesh() as mesh:
         await asleep(mesh, Policy("orders", when_absent=WhenAbsent.FAIL))
         shop, registry = mesh.client("shop"), mesh._parts.registry
-        after, _ = await registry.woken("", 0)
+        after, _ = await registry.announced(Announced.WAKES, "", 0)
         with pytest.raises(Problem, match="whenAbsent: fail") as refused:
             await shop.call("orders", "POST /create")
         assert refused.value.status == 503
-        assert (await registry.woken(after, 0))[1] == ("orders.v2",)
+        assert (await registry.announced(Announced.WAKES, after, 0))[1] == ("orders.v2",)
 
 
 @run
@@ -193,8 +194,8 @@ async def test_what_is_to_be_delayed_and_who_is_there_wakes_nobody() -> None:
     async with TestMesh() as mesh:
         await asleep(mesh)
         shop, registry = mesh.client("shop"), mesh._parts.registry
-        after, _ = await registry.woken("", 0)
+        after, _ = await registry.announced(Announced.WAKES, "", 0)
         await shop.send("orders", "POST /create", delay=3600)
         await shop.send("billing", "POST /charge")
         await mesh.settle()
-        assert (await registry.woken(after, 0))[1] == ()
+        assert (await registry.announced(Announced.WAKES, after, 0))[1] == ()

@@ -1,12 +1,19 @@
 """What the picture says to one instance: orders, whether those it waits for are there, panic."""
 
+from dataclasses import replace
+
 import pytest
 
-from meshq.core.instances import Commands, Instance, Pause, ServiceRecord, Snapshot, State
+from meshq.adapters.clock import ManualClock
+from meshq.core.instances import Commands, Instance, Load, Pause, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
+from meshq.core.reports import Report
 from meshq.core.routing import awaited, missing
-from meshq.core.selectors import Address, parse_address
-from meshq_sidecar.membership.place import Watching
+from meshq.core.selectors import parse_address
+from meshq.tasks import nothing
+from meshq_sidecar.membership.place import Membership
+from tests.told_registry import ToldRegistry
+from tests.unit.test_place import SETTINGS
 
 
 def instance(service: str, version: str, state: State = State.READY, **more: object) -> Instance:
@@ -60,30 +67,33 @@ def test_whose_coming_ends_the_wait() -> None:
 
 class World:
     def __init__(self, *wait_for: str) -> None:
-        self.obeyed: list[tuple[Commands, bool]] = []
-        self.completed = 0
-        self.generation: int | None = None
-        addresses: tuple[Address, ...] = tuple(map(parse_address, wait_for))
-        self.watching = Watching("shop", "shop-1.0.0", addresses, lambda: self.generation, self._obey, self._complete)
+        self.drains = 0
+        settings = replace(SETTINGS, instance="shop-1.0.0", wait_for=tuple(map(parse_address, wait_for)))
+        self.here = Membership(
+            settings, ToldRegistry(), ManualClock(), None, start=nothing, stop=nothing, drain=self._drain, load=Load, report=Report
+        )  # fmt: skip
 
-    def _obey(self, orders: Commands, now: bool) -> None:
-        self.obeyed.append((orders, now))
+    def _drain(self) -> None:
+        self.drains += 1
 
-    def _complete(self) -> None:
-        self.completed += 1
+    @property
+    def obeyed(self) -> tuple[bool, Commands]:
+        """Whether an operator's pause holds, and the commands that a registry would get again after a loss."""
+        return self.here.duty.here.ordered_pause, self.here.registration.instance.commands
 
 
 def test_all_must_be_there_at_once_and_then_may_go() -> None:
     world = World("orders@^2", "billing")
     orders, billing = instance("orders", "2.0.0"), instance("billing", "1.0.0")
-    world.watching.see(picture(orders))
-    assert [str(address) for address in world.watching.missing] == ["billing"]
-    world.watching.see(picture(billing))
-    assert [str(address) for address in world.watching.missing] == ["orders@^2"]
-    world.watching.see(picture(orders, billing))
-    assert (world.watching.missing, world.completed) == ((), 1)
-    world.watching.see(picture())
-    assert (world.watching.missing, world.completed) == ((), 1)
+    world.here.see(picture(orders))
+    assert [str(address) for address in world.here.missing] == ["billing"]
+    world.here.see(picture(billing))
+    assert [str(address) for address in world.here.missing] == ["orders@^2"]
+    assert world.here.duty.here.waiting
+    world.here.see(picture(orders, billing))
+    assert (world.here.missing, world.here.duty.here.waiting) == ((), False)
+    world.here.see(picture())
+    assert (world.here.missing, world.here.duty.here.waiting) == ((), False)
 
 
 # --- orders -------------------------------------------------------------------------------------------------------------------
@@ -91,33 +101,32 @@ def test_all_must_be_there_at_once_and_then_may_go() -> None:
 
 def test_orders_are_obeyed_and_those_of_an_old_picture_are_not_the_registrys_word() -> None:
     world = World()
-    world.watching.see(picture(instance("orders", "1.0.0")))
-    assert world.obeyed == []
+    world.here.see(picture(instance("orders", "1.0.0")))
+    assert world.obeyed == (False, Commands())
     orders = Commands(Pause("incident"))
-    world.watching.see(picture(instance("shop", "1.0.0", commands=orders), stale=True))
-    world.watching.see(picture(instance("shop", "1.0.0", commands=orders)))
-    world.watching.see(picture(instance("shop", "1.0.0")))
-    assert world.obeyed == [(orders, False), (orders, True), (Commands(), True)]
+    world.here.see(picture(instance("shop", "1.0.0", commands=orders), stale=True))
+    assert world.obeyed == (True, Commands())
+    world.here.see(picture(instance("shop", "1.0.0", commands=orders)))
+    assert world.obeyed == (True, orders)
+    world.here.see(picture(instance("shop", "1.0.0")))
+    assert world.obeyed == (False, Commands())
 
 
 def test_what_was_ordered_holds_while_the_registry_has_forgotten_this_instance() -> None:
     world = World()
-    world.watching.see(picture(instance("shop", "1.0.0", commands=Commands(Pause("incident")))))
-    world.watching.see(picture())
-    assert len(world.obeyed) == 1
-    assert world.watching.commands == Commands(Pause("incident"))
+    world.here.see(picture(instance("shop", "1.0.0", commands=Commands(Pause("incident")))))
+    world.here.see(picture())
+    assert world.obeyed == (True, Commands(Pause("incident")))
+    assert world.here.commands == Commands(Pause("incident"))
 
 
 def test_a_pause_is_of_the_id_but_a_drain_is_of_the_process() -> None:
     world = World()
     seen = picture(instance("shop", "1.0.0", commands=Commands(Pause("incident"), drain=True), generation=4))
-    world.watching.see(seen)
-    world.generation = 5
-    world.watching.see(seen)
-    world.generation = 4
-    world.watching.see(seen)
-    assert [orders.drain for orders, _ in world.obeyed] == [False, False, True]
-    assert all(orders.pause for orders, _ in world.obeyed)
+    for generation, drains in ((None, 0), (5, 0), (4, 1)):
+        world.here.registration.generation = generation
+        world.here.see(seen)
+        assert (world.drains, world.obeyed) == (drains, (True, Commands(Pause("incident"), drain=bool(drains))))
 
 
 # --- panic ------------------------------------------------------------------------------------------------------------------
@@ -128,8 +137,8 @@ def test_panic_is_said_once_and_its_end(caplog: pytest.LogCaptureFixture) -> Non
     world = World()
     sick = instance("shop", "1.0.0", State.UNHEALTHY)
     for _ in range(3):
-        world.watching.see(picture(sick))
-    assert world.watching.panic
-    world.watching.see(picture(sick, instance("shop", "1.0.1")))
-    assert not world.watching.panic
+        world.here.see(picture(sick))
+    assert world.here.panic
+    world.here.see(picture(sick, instance("shop", "1.0.1")))
+    assert not world.here.panic
     assert [record.levelname for record in caplog.records] == ["ERROR", "INFO"]

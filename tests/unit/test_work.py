@@ -71,7 +71,7 @@ def test_it_is_acknowledged_once_its_result_is_confirmed_and_not_before() -> Non
         (await one.asked(1))[0].ok()
         await world.result()
         assert await world.ready() == (0, 1)
-        assert (one.settler.idle, len(one.settler)) == (False, 1)
+        assert (one.settler.idle, len(one.settler._moves)) == (False, 1)
         one.broker.tell(topology.REPLIES)
         await world.nothing_left()
         assert one.settler.idle

@@ -1,4 +1,5 @@
-"""Users, rights and the shared part of a mesh on RabbitMQ, through its management API: managed brokers have no `rabbitmqctl`."""
+"""Manages users, rights and the shared part of a mesh through RabbitMQ's management API, because managed brokers have
+no `rabbitmqctl`."""
 
 import json
 import re
@@ -12,7 +13,7 @@ from meshq.core.definitions import IDENTITY, Definitions, Difference, difference
 from meshq.ports import Clock
 
 SECONDS = 60.0
-"""Seconds for a change. A cluster needs some to make all queues of a mesh."""
+"""Seconds for a change. A cluster needs several to create all queues of a mesh."""
 AGAIN_AFTER = 0.2
 
 
@@ -32,7 +33,7 @@ class Administration:
             raise self._endpoint.other() from error
 
     def refusal(self, vhost: str, size: int) -> str | None:
-        """What the broker says against a message of that many bytes; "" if it takes one, None if this user may not try.
+        """The broker's refusal of a message of `size` bytes; "" if it takes the message, None if this user may not try.
         The message is for a queue that does not exist, so nobody gets it."""
         message = {"routing_key": "meshq-check", "properties": {}, "payload": "x" * size, "payload_encoding": "string"}
         try:
@@ -43,7 +44,8 @@ class Administration:
         return ""
 
     def differences(self, wanted: Definitions) -> list[Difference]:
-        """Without the user who asks: another password or fewer rights would lock this administrator out."""
+        """How the broker differs from `wanted`. The user who asks is left out: another password or fewer rights would
+        lock this administrator out."""
         found = self.said("definitions", seconds=SECONDS)
         if not isinstance(found, dict):
             raise self._endpoint.other()

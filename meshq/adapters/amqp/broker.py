@@ -12,7 +12,6 @@ import ssl
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
-from typing import NamedTuple
 
 from meshq.adapters.amqp import topology as amqp_topology
 from meshq.adapters.amqp import url as amqp_url
@@ -79,14 +78,12 @@ class ReplyQueue:
             self.handler.on_reply(delivery.correlation_id, delivery)
 
         connection.on_deliver[channel.number] = on_reply
-        await channel.call(
-            channel.inner.basic_consume, queue=queue, on_message_callback=lambda *_: None, auto_ack=True, exclusive=True
-        )
+        await channel.consume(queue, auto_ack=True, exclusive=True)
         channel.inner.add_on_cancel_callback(lambda _: self.lose())
         self.key = topology.reply_key(self._service, self._instance, epoch)
 
     def lose(self) -> None:
-        """May be called twice."""
+        """Tell the handler that the queue is gone. Idempotent."""
         if not self.key:
             return
         self.key = ""
@@ -94,28 +91,17 @@ class ReplyQueue:
         self._lost()
 
 
-class BrokerProduct(NamedTuple):
-    product: str
-    """Usually `RabbitMQ`."""
-    version: str
-    """`3.10.8`; "" where the server does not say."""
-
-    @property
-    def priorities(self) -> Priorities:
-        """The priorities of quorum queues: strict since 4.3, two levels since 4.0, none before (RabbitMQ's guide on
-        quorum queues, and the release notes of 4.0 and 4.3). meshq expects none of an unknown version or product."""
-        if self.product != "RabbitMQ":
-            return Priorities.IGNORED
-        found = re.match(r"(\d+)\.(\d+)", self.version)
-        version = (int(found[1]), int(found[2])) if found else (0, 0)
-        if version >= (4, 3):
-            return Priorities.STRICT
-        return Priorities.TWO_LEVELS if version >= (4, 0) else Priorities.IGNORED
-
-
-def read_server(properties: Mapping[str, object]) -> BrokerProduct:
-    """`properties` are those that the server sends first on a connection."""
-    return BrokerProduct(_text(properties.get("product")), _text(properties.get("version")))
+def priorities_of(server: Mapping[str, object]) -> Priorities:
+    """The priorities of quorum queues: strict since 4.3, two levels since 4.0, none before (RabbitMQ's guide on quorum
+    queues, and the release notes of 4.0 and 4.3). meshq expects none of an unknown version or product. `server` has the
+    properties that the server sends first on a connection."""
+    found = re.match(r"(\d+)\.(\d+)", _text(server.get("version")))
+    if found is None or _text(server.get("product")) != "RabbitMQ":
+        return Priorities.IGNORED
+    version = int(found[1]), int(found[2])
+    if version >= (4, 3):
+        return Priorities.STRICT
+    return Priorities.TWO_LEVELS if version >= (4, 0) else Priorities.IGNORED
 
 
 def _text(value: object) -> str:
@@ -129,9 +115,11 @@ LOOK_EVERY = 10.0
 declaration, the broker does not always cancel its consumers (seen a dozen times in 25 deletions under load, with three
 nodes of 3.10)."""
 QUEUES_A_CHANNEL, MOST_CHANNELS = 50, 8
-"""On a channel the broker answers one question after the other, so the figures of many queues are asked for on several."""
+"""The broker answers the requests of one channel in turn, so the figures of many queues are fetched over several
+channels."""
 STATS_SECONDS = 30.0
-"""After so many seconds no further queue is asked: one without a leader takes half of them. Its figures are unknown then."""
+"""After this many seconds no further queue is asked, and the remaining figures are unknown. One queue without a leader
+takes half of this time."""
 
 
 class AmqpBroker:
@@ -152,9 +140,7 @@ class AmqpBroker:
         self.user = self._url.user
         self.secret = sha256(self._url.password.encode()).digest()
         self._name = name
-        if self._url.tls and tls is None:
-            tls = ssl.create_default_context
-        tls = tls if self._url.tls else None
+        tls = (tls or ssl.create_default_context) if self._url.tls else None
         self._tasks = Tasks()
         self._on_state: list[Callable[[BrokerState], None]] = []
         self._said: BrokerState | None = None
@@ -165,7 +151,8 @@ class AmqpBroker:
         """Held while queues are declared or deleted."""
         self._asserted = asyncio.Event()
         """Set after each attempt to declare the topology."""
-        self._server: BrokerProduct | None = None
+        self.priorities: Priorities | None = None
+        """None before the first connection."""
         self._peeking: dict[str, Peeking] = {}
         """Queue -> its readers on the present connection."""
         self._subscriptions = Consumers(name, self.user, self._desired, self._changed)
@@ -201,15 +188,6 @@ class AmqpBroker:
             publishing = "the broker blocks publishers because it is short of memory or disk (rabbitmq-diagnostics alarms shows which)"
         faults = publishing or consuming or "; ".join(self._refusals)
         return BrokerState(self._publisher.able, not consuming, faults)
-
-    @property
-    def server(self) -> BrokerProduct | None:
-        """None before the first connection."""
-        return self._server
-
-    @property
-    def priorities(self) -> Priorities | None:
-        return None if self._server is None else self._server.priorities
 
     def on_state(self, callback: Callable[[BrokerState], None]) -> None:
         self._on_state.append(callback)
@@ -289,8 +267,7 @@ class AmqpBroker:
             self._publishing.cut()
 
     def _on_refused(self, lost: ChannelLost) -> None:
-        """The broker refuses a message by closing its channel. All messages on their way over the channel are lost with
-        it."""
+        """The broker refuses a message by closing its channel. All messages in flight on that channel are lost."""
         logger.error("%s: the publishing channel was lost: %s", self._name, lost)
         self._sizes.learn(lost)
         if self._replies is not None:
@@ -339,7 +316,7 @@ class AmqpBroker:
             await passed
 
     async def withdraw(self, unwanted: Topology) -> None:
-        """A queue that another declaration needs too stays. This method takes up to a few seconds: messages that are
+        """A queue stays if another declaration still needs it. This method takes up to a few seconds: messages that are
         still on their way to a queue keep it alive."""
         gone = self._desired.remove(unwanted)
         connection = self._consuming.connection
@@ -349,7 +326,7 @@ class AmqpBroker:
         try:
             async with self._asserting:
                 faults = await declarer.take_away(without(gone, self._desired.all))
-            for queue in await amqp_topology.quiet(connection, [queue.name for queue in gone.queues]):
+            for queue in await amqp_topology.quiet(declarer, [queue.name for queue in gone.queues]):
                 async with self._asserting:
                     if all(queue != wanted.name for wanted in self._desired.all.queues):
                         faults += await amqp_topology.delete(connection, queue, self.user)
@@ -394,7 +371,7 @@ class AmqpBroker:
         return "" if self._replies is None else self._replies.key
 
     async def _consume_session(self, connection: FastConnection) -> None:
-        self._server = read_server(connection.server_properties)
+        self.priorities = priorities_of(connection.server_properties)
         declarer = Declarer(connection, self.user)
         asserted: Topology | None = None
         declaring: list[asyncio.Future[None]] = []
@@ -419,7 +396,8 @@ class AmqpBroker:
                 self._refuse(refusals + consumed)
                 self._asserted.set()
                 self._consuming.up()
-                _wake(declaring)
+                for passed in declaring:
+                    settle(passed, None)
                 await happens(self._changed, RETRY_EVERY if self._refusals else LOOK_EVERY)
                 if not self._changed.is_set():
                     await self._subscriptions.look_for_queues(declarer)
@@ -428,7 +406,8 @@ class AmqpBroker:
             self._peeking = {}
             if self._replies is not None:
                 self._replies.lose()
-            _wake(declaring + self._declaring)
+            for passed in declaring + self._declaring:
+                settle(passed, None)
 
     def _refuse(self, refusals: list[str]) -> None:
         for refusal in refusals:
@@ -460,8 +439,3 @@ class AmqpBroker:
         channels = min(-(-len(queues) // QUEUES_A_CHANNEL), MOST_CHANNELS)
         await asyncio.gather(*(look(Declarer(connection, self.user)) for _ in range(channels)))
         return [stats for stats in found if stats is not None]
-
-
-def _wake(waiting: "list[asyncio.Future[None]]") -> None:
-    for future in waiting:
-        settle(future, None)

@@ -15,7 +15,7 @@ from pika.channel import Channel as PikaChannel
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.connection import FastConnection, forget_consumers
 from meshq.ports import Publication, Published
-from meshq.tasks import settle
+from meshq.tasks import nothing, settle
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ class Channel:
         self.number: int = inner.channel_number
         self.lost: asyncio.Future[ChannelLost] = asyncio.get_running_loop().create_future()
         self.on_refused: Callable[[], None] = lambda: None
-        """Called at once when the broker closes the channel. Any later write to the channel would cost the connection."""
+        """Called at once when the broker closes the channel. A later write to it would cost the connection."""
         inner.add_on_close_callback(self._on_close)
 
     @classmethod
@@ -61,6 +61,10 @@ class Channel:
         except pika.exceptions.AMQPError as error:
             raise ChannelLost(0, str(error) or "the channel is closed") from error
         return await self._wait(answered)
+
+    async def consume(self, queue: str, **arguments: Any) -> None:
+        """Start a consumer. Its deliveries go to FastConnection.on_deliver. Raises like `call`."""
+        await self.call(self.inner.basic_consume, queue=queue, on_message_callback=nothing, **arguments)
 
     async def figures(self, queue: str) -> tuple[int, int]:
         """(ready messages, consumers). Raises ChannelLost with code 404 if the queue does not exist."""
@@ -98,8 +102,8 @@ OnConfirm = Callable[["ConfirmedChannel", list[Unconfirmed], bool], None]
 
 
 class ConfirmedChannel:
-    """`on_confirm` gets the messages that the broker confirmed (True) or refused (False) at once: at least one, the
-    oldest first. `on_refused` is that of Channel."""
+    """`on_confirm` gets the messages that the broker confirmed (True) or refused (False) in one frame: at least one,
+    the oldest first."""
 
     def __init__(self, connection: FastConnection, channel: Channel, on_confirm: OnConfirm) -> None:
         self.number = channel.number
@@ -138,7 +142,7 @@ class ConfirmedChannel:
     def _on_return(self, method: bytes, header: bytes) -> None:
         """Messages come back in the order in which they were sent, so the search continues where the last one ended.
         The id alone is not enough: a message, its dead letter and its result share it."""
-        what = (message_id(header), *frames.read_return(method))
+        what = (frames.read_header(header).message_id, *frames.read_return(method))
         for tag in range(max(self._last_returned + 1, next(iter(self.window), 1)), self._tag + 1):
             message = self.window.get(tag)
             if message is not None and (message.publication.message_id, *message.publication[:2]) == what:
@@ -151,8 +155,3 @@ class ConfirmedChannel:
         settled = [self.window.pop(each) for each in tags if each in self.window]
         if settled:
             self._on_confirm(self, settled, positive)
-
-
-def message_id(header: bytes) -> str:
-    """The id of a returned message."""
-    return frames.read_header(header)[1].message_id

@@ -1,10 +1,11 @@
 """One AMQP connection: pika's, without pika's codec on the hot path.
 
-pika opens the socket, logs in, negotiates, sends heartbeats and runs every channel operation. This module changes four
+pika logs in, negotiates, sends heartbeats and runs every channel operation. This module changes four
 things of pika's AsyncioConnection. tests/unit/test_amqp_connection.py fails if a new release of pika moves what they
 rely on:
 
-- The event loop's own transport carries the stream. pika's reads 4 KiB at a time and needs one send for each frame.
+- The event loop opens the socket, and its transport carries the stream. pika's transport reads 4 KiB at a time and
+  needs one send for each frame, and pika's attempt to connect may go on after it was aborted.
 - `_on_data_available` cuts the stream into frames and reads those of the hot path itself: deliveries, returned messages
   and publisher confirms. It hands all other frames to pika.
 - Frames of pika and of meshq go through one buffer, which is written once per loop turn. So they keep their order.
@@ -15,23 +16,26 @@ An exception in a callback would close the connection for all its users. So ever
 import asyncio
 import logging
 import socket
-import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast
 
 import pika
-from pika.adapters.asyncio_connection import AsyncioConnection, _AsyncioIOServicesAdapter
-from pika.adapters.utils.nbio_interface import AbstractIOReference
+from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.heartbeat import HeartbeatChecker
 
 from meshq.adapters.amqp import frames
-from meshq.tasks import guarded
+from meshq.tasks import guarded, happens, settle
 
 logger = logging.getLogger(__name__)
 
+CONNECT_TIMEOUT, LOGIN_TIMEOUT = 5.0, 10.0
+"""Seconds for TCP and TLS, and then for the AMQP handshake: RabbitMQ's own `ssl_handshake_timeout` and
+`handshake_timeout`."""
 WRITE_HIGH_WATER = 8 * 2**20
-"""`writable` is false while more bytes wait for the socket: two of the largest messages. pika itself has no limit."""
+"""`writable` is false while more bytes than this wait for the socket: two of the largest messages. pika itself has no
+limit."""
 
 OnContent = Callable[[int, bool, bytes, bytes, bytes, bytes], None]
 """(delivery tag, redelivered, header payload, body, exchange, routing key)"""
@@ -43,7 +47,7 @@ OnReturn = Callable[[bytes, bytes], None]
 
 @dataclass(slots=True, eq=False)
 class _Content:
-    """A message of which some frames are still to come."""
+    """A message whose frames have not all arrived."""
 
     method: bytes
     header: bytes = b""
@@ -54,66 +58,30 @@ class _Content:
 class _Stream(asyncio.Protocol):
     """The event loop's transport behind the interface that pika expects."""
 
-    def __init__(self, inner: Any) -> None:
-        self._inner = inner
-        self._connection: FastConnection = inner.conn
+    def __init__(self, connection: "FastConnection") -> None:
+        self._connection = connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's class is not a subclass of WriteTransport.
         cast(asyncio.WriteTransport, transport).set_write_buffer_limits(high=WRITE_HIGH_WATER)
-        self._inner.connection_made(transport)
+        self._connection._proto_connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        self._inner.data_received(data)
+        self._connection._on_data_available(data)
 
     def eof_received(self) -> bool:
-        return bool(self._inner.eof_received())
+        return bool(self._connection._proto_eof_received())
 
     def connection_lost(self, error: Exception | None) -> None:
         if error is None and self._connection._error is None and not self._connection._got_eof:
             error = ConnectionAbortedError("the connection was cut")  # pika asserts that there is a reason
-        self._inner.connection_lost(error)
+        self._connection._proto_connection_lost(error)
 
     def pause_writing(self) -> None:
         self._connection.hold_back(True)
 
     def resume_writing(self) -> None:
         self._connection.hold_back(False)
-
-
-class _Reference(AbstractIOReference):
-    def __init__(self, task: "asyncio.Task[None]") -> None:
-        self._task = task
-
-    def cancel(self) -> bool:
-        return self._task.cancel()
-
-
-class _Services(_AsyncioIOServicesAdapter):
-    """pika's I/O services with the event loop's own transports."""
-
-    def create_streaming_connection(
-        self,
-        protocol_factory: Callable[[], Any],
-        sock: socket.socket,
-        on_done: Callable[[Any], None],
-        ssl_context: ssl.SSLContext | None = None,
-        server_hostname: str | None = None,
-    ) -> AbstractIOReference:
-        loop = self.get_native_ioloop()
-
-        async def connect() -> None:
-            try:
-                transport, stream = await loop.create_connection(
-                    lambda: _Stream(protocol_factory()), sock=sock, ssl=ssl_context, server_hostname=server_hostname
-                )
-            except Exception as error:  # noqa: BLE001 - pika's workflow turns it into its own
-                on_done(error)
-            else:
-                on_done((transport, stream._inner))
-
-        # pika cancels the task if it gives up the connection attempt.
-        return _Reference(loop.create_task(connect(), name="meshq amqp stream"))
 
 
 class _Heartbeat(HeartbeatChecker):
@@ -130,20 +98,17 @@ class _Heartbeat(HeartbeatChecker):
 
 
 class FastConnection(AsyncioConnection):
-    """`on_closed(error)` is called once, even if the connection never opened; `on_open()` at most once before.
-    `on_writable` is called whenever `writable` becomes true again."""
+    """`open` makes one. `on_writable` is called whenever `writable` becomes true again."""
 
-    def __init__(
-        self,
-        parameters: pika.ConnectionParameters,
-        on_open: Callable[[], None],
-        on_closed: Callable[[BaseException], None],
-    ) -> None:
+    def __init__(self, parameters: pika.ConnectionParameters) -> None:
         self.on_writable: Callable[[], None] = lambda: None
         self.on_confirm: dict[int, OnConfirm] = {}
         self.on_return: dict[int, OnReturn] = {}
         self.on_deliver: dict[int, OnContent] = {}
         self._loop = asyncio.get_running_loop()
+        self.closed: asyncio.Future[BaseException] = self._loop.create_future()
+        """Its result is the reason."""
+        self._handshake_over = asyncio.Event()
         self._stream_buffer = b""
         self._unwritten: list[bytes] = []
         self._unwritten_bytes = 0
@@ -152,18 +117,52 @@ class FastConnection(AsyncioConnection):
         self._contents: dict[int, _Content] = {}
         super().__init__(
             parameters,
-            on_open_callback=lambda _: on_open(),
-            on_open_error_callback=lambda _, error: on_closed(
-                error if isinstance(error, Exception) else ConnectionError(error)
-            ),
-            on_close_callback=lambda _, error: on_closed(error),
-            custom_ioloop=_Services(self._loop),
+            on_open_callback=lambda _: self._handshake_over.set(),
+            on_open_error_callback=self._on_end,
+            on_close_callback=self._on_end,
+            custom_ioloop=self._loop,
+            internal_connection_workflow=False,
         )
+
+    @classmethod
+    async def open(cls, parameters: pika.ConnectionParameters) -> "FastConnection":
+        """Connect to the first address of the host that accepts, and log in. A failed or cancelled attempt leaves no
+        connection behind. Raises OSError (TimeoutError too) and pika's AMQPError."""
+        loop = asyncio.get_running_loop()
+        *others, last = await loop.getaddrinfo(parameters.host, parameters.port, type=socket.SOCK_STREAM)
+        for *_, address in others:
+            with suppress(OSError):
+                return await cls(parameters)._open_at(str(address[0]))
+        return await cls(parameters)._open_at(str(last[-1][0]))
+
+    async def _open_at(self, ip: str) -> "FastConnection":
+        options = self.params.ssl_options
+        tls = {} if options is None else {"ssl": options.context, "server_hostname": options.server_hostname}
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT):
+                await self._loop.create_connection(lambda: _Stream(self), ip, self.params.port, **tls)
+            if not await happens(self._handshake_over, LOGIN_TIMEOUT):
+                raise pika.exceptions.ConnectionOpenAborted
+        except BaseException:
+            self.cut()
+            raise
+        if self.closed.done():
+            raise self.closed.result()
+        return self
+
+    def _on_end(self, _: object, reason: BaseException) -> None:
+        settle(self.closed, reason)
+        self._handshake_over.set()
 
     def close(self, reply_code: int = 200, reply_text: str = "Normal shutdown") -> None:
         for channel in self._channels.values():
             forget_consumers(channel)
         super().close(reply_code, reply_text)
+
+    def cut(self) -> None:
+        """Drop the connection as if the network had failed."""
+        if self._transport is not None:
+            self._transport.abort()
 
     def _create_heartbeat_checker(self) -> HeartbeatChecker | None:
         return _Heartbeat(self, self.params.heartbeat) if self.params.heartbeat else None
@@ -225,7 +224,10 @@ class FastConnection(AsyncioConnection):
             kind, channel, start, end = frame
             if data[end] != frames.FRAME_END:
                 raise pika.exceptions.InvalidFrameError("a frame does not end where its length says")
-            if not self._taken(kind, channel, data, start, end):
+            payload = data[start:end]
+            if not (
+                self._method(channel, payload) if kind == frames.FRAME_METHOD else self._content(kind, channel, payload)
+            ):
                 super()._on_data_available(data[at : end + 1])
             else:
                 self.bytes_received += end + 1 - at
@@ -234,14 +236,11 @@ class FastConnection(AsyncioConnection):
         if frames.claimed_size(data, at) > self.params.frame_max:
             raise pika.exceptions.InvalidFrameError("a frame is larger than was agreed")
 
-    def _taken(self, kind: int, channel: int, data: bytes, start: int, end: int) -> bool:
-        """Handle a frame of the hot path. Returns false for all others."""
-        if kind == frames.FRAME_METHOD:
-            return self._method(channel, data[start:end])
+    def _content(self, kind: int, channel: int, payload: bytes) -> bool:
+        """Handle a header or a body of the hot path. Returns false for all other frames."""
         content = self._contents.get(channel)
         if content is None:
             return False
-        payload = data[start:end]
         if kind == frames.FRAME_HEADER:
             content.header = payload
             content.left = int.from_bytes(payload[4:12], "big")
@@ -254,6 +253,7 @@ class FastConnection(AsyncioConnection):
         return True
 
     def _method(self, channel: int, payload: bytes) -> bool:
+        """Handle a method of the hot path. Returns false for all others."""
         method = int.from_bytes(payload[:4], "big")
         if (method == frames.DELIVER and channel in self.on_deliver) or (
             method == frames.RETURN and channel in self.on_return
@@ -269,14 +269,13 @@ class FastConnection(AsyncioConnection):
         return False
 
     def _complete(self, channel: int, content: _Content) -> None:
-        if content.method[2:4] == b"\x00\x32":
+        if int.from_bytes(content.method[:4], "big") == frames.RETURN:
             self.on_return[channel](content.method, content.header)
             return
         tag, redelivered, exchange, key = frames.read_deliver(content.method)
         on_deliver = self.on_deliver.get(channel)
         if on_deliver is not None:
-            body = content.body[0] if len(content.body) == 1 else b"".join(content.body)
-            on_deliver(tag, redelivered, content.header, body, exchange, key)
+            on_deliver(tag, redelivered, content.header, b"".join(content.body), exchange, key)
 
 
 def forget_consumers(channel: Any) -> None:

@@ -1,4 +1,4 @@
-"""Consuming one queue on a channel of its own, and checking whom a message comes from.
+"""Consumes one queue on a channel of its own, and checks who sent each message.
 
 RabbitMQ names the publisher of a message (`user_id`). That does not prove that this user may send to this queue:
 RabbitMQ checks the user's topic permissions only at the exchange to which the message is published. Every service may
@@ -24,9 +24,8 @@ from pika.spec import BasicProperties
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.frames import has_headers
 from meshq.core.message import DecodeError
-from meshq.core.topology import CONSUMER, DELAY, shared
+from meshq.core.topology import CONSUMER, DELAY, holds_calls, shared
 from meshq.ports import Delivery
 from meshq.tasks import settle
 
@@ -83,7 +82,8 @@ class AmqpDelivery:
         exchange: bytes,
         key: bytes,
     ) -> None:
-        _, properties = frames.read_header(header)
+        properties = frames.read_header(header)
+        self.content_type, self.correlation_id, self.reply_to, self.message_id, user_id, self.priority = properties
         self._settler = settler
         self._tag = tag
         self._header = header
@@ -93,12 +93,7 @@ class AmqpDelivery:
         self.queue = queue
         self.redelivered = redelivered
         self.body = body
-        self.content_type = properties.content_type
-        self.correlation_id = properties.correlation_id
-        self.reply_to = properties.reply_to
-        self.message_id = properties.message_id
-        self.priority = properties.priority
-        self.user_id = properties.user_id if came_straight(queue, exchange, header) else ""
+        self.user_id = user_id if came_straight(queue, exchange, header) else ""
 
     @property
     def live(self) -> bool:
@@ -143,14 +138,14 @@ LAST_ACKS = 1.0
 acknowledgements at a time. If it closes earlier, it loses the rest: closed at once after 300, it gave back 268
 acknowledged messages (3.10)."""
 LEAVES_WITHIN = 5.0
-"""Seconds from stopping a consumer of calls until its cancellation, where calls come all the time but not enough to use up
-its prefetch."""
+"""The most seconds from stopping a consumer of calls to cancelling it, if calls keep coming without using up its
+prefetch."""
 QUIET = 0.25
-"""Seconds without a new call, and with an answer from the broker in between, after which no call is on its way."""
+"""No call is on its way after this many seconds without a new one, if the broker has answered a request in between."""
 GONE_WITHIN = LEAVES_WITHIN + QUIET + LAST_ACKS + 2.0
-"""Seconds at most until the broker knows of it, if it answers."""
+"""The most seconds until a responsive broker knows that a stopped consumer is gone."""
 AGAIN_BYTES = 16 * 2**20
-"""Most bytes of calls that are kept until their consumer is cancelled."""
+"""The most bytes of calls that are kept until their consumer is cancelled."""
 
 
 @dataclass(slots=True, eq=False)
@@ -164,7 +159,8 @@ class _Leaving:
     tags: set[int] = field(default_factory=set)
     idents: set[str] = field(default_factory=set)
     again: list[AmqpDelivery] = field(default_factory=list)
-    """Messages that came back after they were returned. No other consumer took them, so they would go round for ever."""
+    """Messages that came back after they were returned. No other consumer took them, so they would go round for
+    ever."""
     again_bytes: int = 0
     settled: list[tuple[int, bool]] = field(default_factory=list)
     """(tag, requeue)"""
@@ -177,13 +173,13 @@ class ChannelConsumer:
     next consumer even if messages are unsettled. So this consumer is never cancelled. Once its messages are settled the
     channel closes, which returns the rest in order before the next consumer gets anything.
 
-    `calls`: a call that is delivered a second time may have been started before, and is refused if that matters. But a
-    quorum queue marks messages in the same way if they were on their way to a consumer that is being cancelled
-    (RabbitMQ 3.10 and 4.0), and no client sees those. So this consumer is cancelled only when no message can be on its
-    way: after a stop it settles nothing more until its prefetch is used up.
+    A queue of calls: a call that is delivered a second time may have been started before, and is refused if that
+    matters. But a quorum queue marks messages in the same way if they were on their way to a consumer that is being
+    cancelled (RabbitMQ 3.10 and 4.0), and no client sees those. So this consumer is cancelled only when no message can
+    be on its way: after a stop it settles nothing more until its prefetch is used up.
 
-    `most`: how many unsettled deliveries the application gets at once. Before 3.11, a log sends a whole chunk even for
-    a prefetch of one."""
+    A log: before 3.11 it sends a whole chunk even for a prefetch of one. So this consumer holds back the deliveries
+    beyond the prefetch."""
 
     def __init__(
         self,
@@ -191,16 +187,12 @@ class ChannelConsumer:
         channel: Channel,
         queue: str,
         on_delivery: Callable[[Delivery], None],
-        *,
-        in_order: bool = False,
-        calls: bool = False,
-        most: int | None = None,
+        in_order: bool,
     ) -> None:
         self.channel = channel
         self._queue = queue
         self._on_delivery = on_delivery
         self._in_order = in_order
-        self._calls = calls
         self._loop = asyncio.get_running_loop()
         self._prefetch = 0
         self._came_at = 0.0
@@ -208,9 +200,9 @@ class ChannelConsumer:
         self._leaving: _Leaving | None = None
         """Set between stop and cancellation."""
         self._came_late = False
-        self._most = most
+        self._of_log = False
         self._early: deque[AmqpDelivery] = deque()
-        """Deliveries that wait because of `most`."""
+        """The deliveries of a log beyond the prefetch."""
         self._consuming = False
         self._settling = AckBatcher(connection, channel)
         self._outstanding = 0
@@ -223,20 +215,15 @@ class ChannelConsumer:
         connection.on_deliver[channel.number] = self._on_content
 
     async def start(self, prefetch: int, arguments: dict[str, Any]) -> None:
-        """`stop` may be called meanwhile. Raises ChannelLost, TimeoutError."""
+        """Only a log has `arguments`. `stop` may be called meanwhile. Raises ChannelLost, TimeoutError."""
         await self.channel.call(self.channel.inner.basic_qos, prefetch_count=prefetch)
         if self._stopped:
             return
         self._prefetch = prefetch
+        self._of_log = bool(arguments)
         self._came_at = self._loop.time()
         self._consuming = True
-        await self.channel.call(
-            self.channel.inner.basic_consume,
-            queue=self._queue,
-            consumer_tag=CONSUMER,
-            on_message_callback=lambda *_: None,
-            arguments=arguments,
-        )
+        await self.channel.consume(self._queue, consumer_tag=CONSUMER, arguments=arguments)
 
     @property
     def live(self) -> bool:
@@ -244,12 +231,11 @@ class ChannelConsumer:
 
     def stop(self) -> None:
         """Take only the deliveries that are on their way. The channel closes once all are settled. If they were
-        returned here, they would come back marked as delivered before, and nobody could tell that nothing had started
-        them."""
+        returned here, they would come back marked as redelivered, as if they might have started."""
         if self._stopped or not self.live:
             return
         self._stopped = True
-        if self._calls:
+        if holds_calls(self._queue):
             self._leaving = _Leaving(self._loop.time() + LEAVES_WITHIN, self._loop.create_future())
             self._leave()
         else:
@@ -314,13 +300,14 @@ class ChannelConsumer:
             self._settling.requeue(tag)
         if self._early:
             self._loop.call_soon(self._hand_on)
-        self._close_when_settled()
+        if self._ended:
+            self._close_when_settled()
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
-        if self._stopped and (self._in_order or self._most is not None):
+        if self._stopped and (self._in_order or self._of_log):
             return  # the queue gets it back when the channel closes
         delivery = AmqpDelivery(self, self._queue, tag, redelivered, header, body, exchange, key)
-        if self._most is None:
+        if not self._of_log:
             self._outstanding += 1
             self._came_at = self._loop.time()
             if self._leaving is None:
@@ -344,7 +331,7 @@ class ChannelConsumer:
             self._leave(just_came=True)
 
     def _hand_on(self) -> None:
-        while self._early and self._most is not None and self._outstanding < self._most and not self._stopped:
+        while self._early and self._outstanding < self._prefetch and not self._stopped:
             self._outstanding += 1
             self._on_delivery(self._early.popleft())
 
@@ -354,7 +341,7 @@ class ChannelConsumer:
         self._end()
 
     def _close_when_settled(self) -> None:
-        if not (self._ended and self._outstanding <= 0 and self.live) or self._closing:
+        if self._outstanding > 0 or not self.live or self._closing:
             return
         self._closing = True
         self._settling.flush()
@@ -369,9 +356,11 @@ _ENCODED = frozenset(name.encode() for name in _EXCHANGES)
 
 
 def came_straight(queue: str, exchange: bytes, header: bytes) -> bool:
-    """Whether `user_id` can be trusted (see the module). `exchange` is that of the delivery, `header` the payload of
-    its content header frame."""
-    return exchange in _ENCODED and not (has_headers(header) and b"x-death" in header and _strayed(queue, header))
+    """Whether `user_id` can be trusted (see the module's docstring). `exchange` is that of the delivery, `header` the
+    payload of its content header frame."""
+    return exchange in _ENCODED and not (
+        b"x-death" in header and frames.has_headers(header) and _strayed(queue, header)
+    )
 
 
 def _strayed(queue: str, header: bytes) -> bool:
@@ -400,7 +389,7 @@ class AckBatcher:
         self._low = 0
         """All tags up to this one are settled."""
         self._settled: set[int] = set()
-        """Settled tags above `_low`; `_unsent` has those that the broker does not know yet."""
+        """Settled tags above `_low`; `_unsent` has the acknowledgements that are not sent yet."""
         self._unsent: list[int] = []
 
     def ack(self, tag: int) -> None:

@@ -2,8 +2,8 @@
 
 pika builds an object for every frame and calls a function for each property: 20 to 50 us per message. meshq needs
 little of that. To publish, it sends a method frame that repeats (kept ready), a header frame with a fixed set of
-properties, and the body. To consume, it reads Basic.Deliver. pika handles all other frames, and writes the properties of
-messages for clients without meshq. Property tests compare both directions with pika's codec.
+properties, and the body. To consume, it reads Basic.Deliver. pika handles all other frames, and writes the properties
+of messages for clients without meshq. Property tests compare both directions with pika's codec.
 
 Frame: type u8, channel u16, size u32, payload, 0xCE. Content header payload: class u16, weight u16, body size u64,
 flags u16, then the properties whose flags are set, in the order of the FLAG constants."""
@@ -31,7 +31,6 @@ NACK = 0x003C0078
 _FRAME = struct.Struct(">BHI")
 _HEADER = struct.Struct(">BHIHHQH")
 _ACK = struct.Struct(">BHIIQBB")
-_PUBLISH = struct.Struct(">IH")
 
 FLAG_CONTENT_TYPE = 1 << 15
 FLAG_ENCODING = 1 << 14
@@ -130,7 +129,8 @@ def read_return(payload: bytes) -> tuple[str, str]:
 
 
 def has_headers(header: bytes) -> bool:
-    """Whether a content header has a table of headers. Messages that the broker itself has handled have one."""
+    """Whether a content header has a table of headers. The broker adds one when it dead-letters or redelivers a
+    message."""
     return bool(header[12] & FLAG_HEADERS >> 8)
 
 
@@ -149,10 +149,9 @@ _NOT_UTF8 = "meshq.question_mark"
 codecs.register_error(_NOT_UTF8, _question_mark)
 
 
-def read_header(payload: bytes) -> tuple[int, Properties]:
-    """(body size, properties) of a content header. Raises IndexError if the header is cut off. Three more flags exist,
+def read_header(payload: bytes) -> Properties:
+    """The properties in a content header. Raises IndexError if the header is cut off. Three more flags exist,
     but nothing here needs them."""
-    size = int.from_bytes(payload[4:12], "big")
     flags = payload[12] << 8 | payload[13]
     at = 14
     content_type = correlation_id = reply_to = message_id = user_id = ""
@@ -186,7 +185,7 @@ def read_header(payload: bytes) -> tuple[int, Properties]:
     if flags & FLAG_USER_ID:
         end = at + 1 + payload[at]
         user_id = payload[at + 1 : end].decode("utf-8", _NOT_UTF8)
-    return size, Properties(content_type, correlation_id, reply_to, message_id, user_id, priority)
+    return Properties(content_type, correlation_id, reply_to, message_id, user_id, priority)
 
 
 _CONTENT_TYPE = short(CONTENT_TYPE)

@@ -18,16 +18,16 @@ import http.client
 import json
 import threading
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from contextlib import closing
 from http import HTTPStatus
 from math import isfinite
 from typing import Any, TypeVar
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from meshq.adapters.amqp import url as amqp_url
+from meshq.core.names import show_server
 from meshq.ports import Clock, QueueStats
 
 PORT = 15672
@@ -57,7 +57,7 @@ NOBODY_KNOWS = frozenset({None, "down", "minority", "crashed", "stopped", "termi
 
 
 class RabbitStats:
-    """The URLs are as for `endpoint`."""
+    """Reads the figures of queues. The URLs are as for `endpoint`."""
 
     def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
         self._clock = clock
@@ -92,7 +92,7 @@ class RabbitStats:
 
 
 def _read(queues: Iterable[dict[str, Any]], now: float, counts: bool) -> Iterable[QueueStats]:
-    """`counts`: the broker counts the messages that leave its queues."""
+    """`counts` says whether the broker counts the messages that leave its queues."""
     for queue in queues:
         name = str(queue.get("name", ""))
         single = _part(queue, "arguments").get("x-single-active-consumer") is True if "arguments" in queue else None
@@ -146,17 +146,18 @@ TIMEOUT = 5.0
 MAX_ANSWER = 64 * 2**20
 _PIECE = 2**18
 PAUSES = (0.2, 1.0)
-"""Seconds before a question is asked again. RabbitMQ answers 500 where something that it looks at is deleted meanwhile. Nothing that
-meshq asks does more when it is done twice."""
+"""Seconds before each repeat of a request. RabbitMQ answers 500 if something that it is reading is deleted meanwhile.
+All of meshq's requests are idempotent."""
 MOST_REASON = 1000
-"""Most bytes of a refusal that are read."""
+"""The most bytes that are read of a refusal."""
+SUCCESS = range(200, 300)
 
 T = TypeVar("T")
 
 
 async def aside(work: Callable[[], T]) -> T:
-    """Run `work` in a thread that does not keep the program alive. One of asyncio.to_thread would, for as long as a
-    silent node is being asked."""
+    """Run `work` in a thread that does not keep the program alive. A thread of asyncio.to_thread would, for as long as
+    it waits for a silent node."""
     found = Future[T]()
     found.set_running_or_notify_cancel()  # after this nobody can cancel the future, so the thread may always set its result
 
@@ -170,58 +171,58 @@ async def aside(work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(found)
 
 
-class _Nowhere(urllib.request.HTTPRedirectHandler):
-    """Follows no redirect: the broker's password must not go to another address."""
-
-    def redirect_request(self, *_: Any) -> None:
-        return None
-
-
 class Endpoint:
     """An HTTP endpoint of the broker, called `what` in errors. `setting` is the setting that its URL came from. An
-    invalid URL raises ValueError."""
+    invalid URL raises ValueError.
+
+    It follows no redirect and uses no proxy of the environment: the broker's password must not go to another address."""
 
     def __init__(self, url: str, what: str, setting: str, clock: Clock, user: tuple[str, str] | None = None) -> None:
         """`user` is the name and password to use if the URL has none."""
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise ValueError(f"{what}'s URL must begin with http:// or https://")
-        self.where = f"{parts.hostname}:{parts.port or (443 if parts.scheme == 'https' else 80)}"
-        self.what = what
-        self.setting = setting
+        self._connect = http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection
+        self._host, self._port = parts.hostname, parts.port or self._connect.default_port
+        self._path = parts.path.rstrip("/")
+        self._headers = {"User-Agent": "meshq", "Connection": "close", **_authorization(parts, user)}
+        self._what = what
+        self._setting = setting
+        self._where = f"{self._host}:{self._port}"
         self._clock = clock
-        self._base = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
-        self._headers = {"User-Agent": "meshq", **_authorization(parts, user)}
-        # Proxies of the environment do not lead to the broker's neighbours.
-        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), _Nowhere)
 
     def ask(self, target: str, method: str = "GET", body: bytes | None = None, seconds: float = TIMEOUT) -> bytes:
         """Ask for a path and query below the URL. Blocks. The OSError says why there is no answer."""
+        for pause in (0, *PAUSES):
+            time.sleep(pause)
+            status, answer = self._ask_once(target, method, body, seconds)
+            if status in SUCCESS:
+                return answer
+            if status != HTTPStatus.INTERNAL_SERVER_ERROR:
+                break
+        why = "refuses the user" if status in (401, 403) else f"answers {status} {answer.decode(errors='replace')}"
+        raise OSError(f"{self._what} at {self._where} {why.rstrip()}; set {self._setting}")
+
+    def _ask_once(self, target: str, method: str, body: bytes | None, seconds: float) -> tuple[int, bytes]:
+        """The status and the body. The body of a refusal is read only if a change was refused."""
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
-        request = urllib.request.Request(self._base + target, body, headers, method=method)
-        pauses = iter(PAUSES)
-        while True:
-            try:
-                with self._opener.open(request, timeout=seconds) as answer:
-                    return self._read(answer, self._clock.monotonic() + seconds)
-            except urllib.error.HTTPError as error:
-                with error:
-                    said = error.read(MOST_REASON).decode(errors="replace") if method != "GET" else ""
-                pause = next(pauses, None) if error.code == HTTPStatus.INTERNAL_SERVER_ERROR else None
-                if pause is None:
-                    why = "refuses the user" if error.code in (401, 403) else f"answers {error.code} {said}".rstrip()
-                    raise OSError(f"{self.what} at {self.where} {why}; set {self.setting}") from error
-                time.sleep(pause)
-            except http.client.HTTPException as error:
-                raise self.no_answer("the answer broke off or is not HTTP") from error
-            except OSError as error:
-                raise self.no_answer(getattr(error, "reason", error)) from error
+        try:
+            with closing(self._connect(self._host, self._port, timeout=seconds)) as connection:
+                connection.request(method, self._path + target, body, headers)
+                with connection.getresponse() as answer:
+                    if answer.status in SUCCESS:
+                        return answer.status, self._read(answer, self._clock.monotonic() + seconds)
+                    return answer.status, b"" if method == "GET" else answer.read(MOST_REASON)
+        except http.client.HTTPException as error:
+            raise self.no_answer("the answer broke off or is not HTTP") from error
+        except OSError as error:
+            raise self.no_answer(error) from error
 
     def no_answer(self, reason: object) -> OSError:
-        return OSError(f"{self.what} at {self.where} gives no answer ({reason}); set {self.setting}")
+        return OSError(f"{self._what} at {self._where} gives no answer ({reason}); set {self._setting}")
 
     def other(self) -> OSError:
-        return OSError(f"the server at {self.where} is not {self.what}; set {self.setting}")
+        return OSError(f"the server at {self._where} is not {self._what}; set {self._setting}")
 
     def _read(self, answer: http.client.HTTPResponse, until: float) -> bytes:
         pieces: list[bytes] = []
@@ -242,8 +243,7 @@ def endpoint(broker_url: str, management_url: str, clock: Clock) -> Endpoint:
     """The management API. Without `management_url` it is on port 15672 of the broker's first host. Without a user in
     that URL, the broker's own user is taken. An invalid URL raises ValueError."""
     broker = amqp_url.parse(broker_url)
-    host = broker.hosts[0][0]
-    url = management_url or f"http://{f'[{host}]' if ':' in host else host}:{PORT}"
+    url = management_url or f"http://{show_server(broker.hosts[0][0], PORT)}"
     return Endpoint(url, "the broker's management API", "MESHQ_MANAGEMENT_URL", clock, (broker.user, broker.password))
 
 

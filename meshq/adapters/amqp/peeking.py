@@ -1,4 +1,4 @@
-"""Reading the messages of a queue, and putting each back in its place.
+"""Reads the messages of a queue, and puts each back in its place.
 
 The messages are consumed, because no other way keeps their order. When a channel closes, RabbitMQ 3.10 and 4.0 return
 the messages of its consumers, consumer by consumer and oldest first. Other ways were tried: a nack of more than 32
@@ -14,6 +14,7 @@ election the broker answers "empty, no consumer". That is known to be wrong, bec
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
@@ -26,13 +27,13 @@ MOST_BYTES = 64 * 2**20
 """The most bytes that one reader keeps here. Messages beyond that are not read."""
 FIRST_BATCH = 16
 LARGEST_BATCH = 1000
-"""Most messages to consume at once. The first batch is small, and shows how large the messages are. A quorum queue
+"""The most messages to consume at once. The first batch is small, and shows how large the messages are. A quorum queue
 gives a consumer 2,000 at most."""
 MOST_BEHIND = 10_000
-"""Most messages that are taken only to keep the order. If more were returned earlier, the released messages go behind
-them."""
+"""The most messages that are fetched only to keep the order. If more were returned earlier, the released messages go
+behind them."""
 GRACE = 0.1
-"""If a queue has no ready message, nothing is on its way after so many seconds."""
+"""If a queue has no ready message, none is on its way after this many seconds."""
 TOGETHER = 1.0
 """Seconds in which other readers of the queue may release their messages too, so that all return in order."""
 
@@ -52,43 +53,29 @@ class Peeking:
         """See ports.Broker."""
         async with self._lock:
             try:
-                part, behind = await self._take(most)
-            except BaseException:
+                if self._look is None or not self._look.live:
+                    self._look = _Look(self._connection, await Channel.open(self._connection), self._queue)
+                part, behind = await self._look.take(most)
+                if part.unsettled:
+                    self._parts.append(part)
+            except TimeoutError:
+                raise BrokerAway(
+                    f"queue {self._queue} does not answer: is a majority of its members running (rabbitmq-queues quorum_status)?"
+                ) from None
+            except ChannelLost as lost:
+                raise BrokerAway(fault(f"queue {self._queue}", lost, self._user, {self._queue: "read"})) from lost
+            finally:
                 await self._close_if_unused()
-                raise
-            if part is not None and part.unsettled:
-                self._parts.append(part)
-            await self._close_if_unused()
-
-        async def release() -> None:
-            if part is not None and not part.released:
-                part.released = True
-                async with self._lock:
-                    await self._release(part)
-
-        return Peeked(part.deliveries if part is not None else (), behind, release)
-
-    async def _take(self, most: int) -> "tuple[_Part | None, int]":
-        try:
-            if self._look is None or not self._look.live:
-                self._look = _Look(self._connection, await Channel.open(self._connection), self._queue)
-            return await self._look.take(most)
-        except TimeoutError:
-            raise BrokerAway(
-                f"queue {self._queue} does not answer: is a majority of its members running (rabbitmq-queues quorum_status)?"
-            ) from None
-        except ChannelLost as lost:
-            if lost.code == NOT_FOUND:
-                return None, 0
-            raise BrokerAway(fault(f"queue {self._queue}", lost, self._user, {self._queue: "read"})) from lost
+        return Peeked(part.deliveries, behind, partial(self._release, part))
 
     async def _release(self, part: "_Part") -> None:
-        if part not in self._parts:
-            return
-        self._parts.remove(part)
-        if self._parts and self._look is not None:
-            asyncio.get_running_loop().call_later(TOGETHER, self._look.give_back, part)
-        await self._close_if_unused()
+        part.released = True
+        async with self._lock:
+            if part in self._parts:
+                self._parts.remove(part)
+                if self._parts:
+                    asyncio.get_running_loop().call_later(TOGETHER, part.give_back)
+                await self._close_if_unused()
 
     async def _close_if_unused(self) -> None:
         if not self._parts and self._look is not None:
@@ -115,6 +102,12 @@ class _Part:
             self.unsettled.pop(tag, None)
             self._look.settle(tag, requeue)
 
+    def give_back(self) -> None:
+        """Return the unsettled messages. Those of other readers will go behind them."""
+        if self._look.live:
+            for tag in self.unsettled:
+                self._look.settle(tag, requeue=True)
+
 
 class _Look:
     """The channel that holds messages of one queue."""
@@ -130,7 +123,7 @@ class _Look:
         self._arrived = 0
         """Deliveries to the present consumer."""
         self._part: _Part | None = None
-        """The reader that gets the deliveries. None: they are only held."""
+        """The reader that gets the deliveries. With None they are only held."""
         self._bytes = 0
         self._largest = 1
         self._again = False
@@ -153,23 +146,22 @@ class _Look:
             self._settling.ack(tag)
 
     async def take(self, most: int) -> tuple[_Part, int]:
-        """The messages, and how many more the queue has. Raises ChannelLost, TimeoutError."""
+        """The messages, and how many more the queue has. A missing queue has none. Raises ChannelLost, TimeoutError."""
         self._part = part = _Part(self)
         self._bytes = taken = 0
         behind, batch = 1, min(FIRST_BATCH, most)
         while behind and batch > 0:
-            behind = await self._consume(batch)
+            try:
+                behind = await self._consume(batch)
+            except ChannelLost as lost:
+                if lost.code == NOT_FOUND:
+                    return _Part(self), 0
+                raise
             taken += self._arrived
             room = max(0, MOST_BYTES - self._bytes)
             batch = min(most - taken, LARGEST_BATCH, -(-room // self._largest))
         self._part = None
         return part, behind + taken - len(part.deliveries)
-
-    def give_back(self, part: _Part) -> None:
-        """Return the messages of one reader. Those of other readers will go behind them."""
-        if self.live:
-            for tag in part.unsettled:
-                self.settle(tag, requeue=True)
 
     async def close(self) -> None:
         """Return everything. When this method ends the queue has all messages again, unless the broker is away."""
@@ -239,12 +231,10 @@ class _Look:
 
     async def _start_consumer(self, most: int) -> str:
         """Returns the consumer's name. Consumers return their messages in the order of their names."""
-        inner, tag = self._channel.inner, f"meshq-look-{self._consumers:06}"
+        tag = f"meshq-look-{self._consumers:06}"
         self._consumers += 1
-        await self._channel.call(inner.basic_qos, prefetch_count=most)
-        await self._channel.call(
-            inner.basic_consume, queue=self._queue, consumer_tag=tag, on_message_callback=lambda *_: None
-        )
+        await self._channel.call(self._channel.inner.basic_qos, prefetch_count=most)
+        await self._channel.consume(self._queue, consumer_tag=tag)
         return tag
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:

@@ -18,7 +18,8 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from math import isfinite
+from functools import partial
+from math import isfinite, nan
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -40,7 +41,7 @@ CHANNELS = "channel_queue_metrics"
 """Nodes without `queue_delivery_metrics` are asked for this family too."""
 
 LEADERLESS = 30.0
-"""Seconds. A new leader is elected earlier, and reports the queue with its next statistics."""
+"""Seconds. A new leader is elected within this time, and reports the queue with its next statistics."""
 
 _NODE = re.compile(r'^rabbitmq_identity_info\{rabbitmq_node="([^"]+)"', re.MULTILINE)
 _DELIVERIES = f"# TYPE rabbitmq_detailed_{TAKEN[0]} "
@@ -56,15 +57,15 @@ _ESCAPES = {"\\\\": "\\", '\\"': '"', "\\n": "\n"}
 
 
 class NodeFigures(NamedTuple):
-    """One node's figures for the virtual host."""
+    """One node's figures for the virtual host. An unreadable figure is NaN."""
 
     node: str
-    in_it: Mapping[str, Mapping[str, float | None]]
+    in_it: Mapping[str, Mapping[str, float]]
     """Queue -> its contents, by the names in IN_IT."""
-    taken: Mapping[str, Mapping[str, float | None]]
-    """Queue -> channel -> messages taken. The channel is "" if the node counts by queue."""
-    by_queue: bool
-    """The node counts by queue, not by channel."""
+    taken: Mapping[str, Mapping[str, float]]
+    """Queue -> `<node> <channel>` -> messages taken. The channel is "" if the node counts by queue."""
+    by_channel: bool
+    """The node counts by channel, not by queue."""
 
 
 class RabbitPrometheus:
@@ -79,46 +80,53 @@ class RabbitPrometheus:
             )
         self._vhost = amqp_url.parse(broker_url).vhost
         self._clock = clock
-        self._nodes = [
-            _Node(Endpoint(url, "RabbitMQ's Prometheus endpoint", SETTING, clock), self._vhost) for url in given
-        ]
+        self._nodes = [Endpoint(url, "RabbitMQ's Prometheus endpoint", SETTING, clock) for url in given]
+        self._by_channel: dict[Endpoint, bool] = {}
+        """Whether a node counted by channel in its last answer."""
         self._taken: dict[str, _Taken] = {}
         self._counted_at: float | None = None
         """The time of the last complete listing."""
         self._known: dict[str, float] = {}
         """Queue -> when a node last reported it."""
-        self._fault = ""
-
-    @property
-    def fault(self) -> str:
+        self.fault = ""
         """Why the last listing lacks figures, and what to do; "" if all is well."""
-        return self._fault
 
     async def queues(self) -> list[QueueStats]:
         """Every queue of the virtual host. Raises OSError if no node answers, or if two URLs lead to the same node."""
         now = self._clock.monotonic()
         answers: list[NodeFigures] = []
         faults: list[str] = []
-        for found in await asyncio.gather(*(aside(node.ask) for node in self._nodes), return_exceptions=True):
+        asks = (aside(partial(self._ask, node)) for node in self._nodes)
+        for found in await asyncio.gather(*asks, return_exceptions=True):
             if isinstance(found, NodeFigures):
                 answers.append(found)
             elif isinstance(found, OSError):
                 faults.append(str(found))
             else:
                 raise found
-        before, self._fault = self._fault, "; ".join(faults)
+        before, self.fault = self.fault, "; ".join(faults)
         if not answers:
-            raise OSError(self._fault)
-        if self._fault and self._fault != before:
+            raise OSError(self.fault)
+        if self.fault and self.fault != before:
             log.warning(
                 "%s. Until it answers, the contents of the queues that it leads, and the messages taken from all queues, are unknown",
-                self._fault,
+                self.fault,
             )
         _check_different([answer.node for answer in answers])
         return list(self._list(now, answers, complete=not faults))
 
+    def _ask(self, node: Endpoint) -> NodeFigures:
+        """Blocks. Raises OSError."""
+        with_channels = self._by_channel.get(node, False)
+        query = "&".join(f"family={family}" for family in ((*FAMILIES, CHANNELS) if with_channels else FAMILIES))
+        answer = read(node.ask(f"/metrics/detailed?{query}&vhost={quote(self._vhost, safe='')}"), self._vhost)
+        if answer is None:
+            raise node.other()
+        self._by_channel[node] = answer.by_channel
+        return self._ask(node) if answer.by_channel and not with_channels else answer
+
     def _list(self, now: float, answers: list[NodeFigures], *, complete: bool) -> Iterator[QueueStats]:
-        leaders: dict[str, list[Mapping[str, float | None]]] = defaultdict(list)
+        leaders: dict[str, list[Mapping[str, float]]] = defaultdict(list)
         for answer in answers:
             for queue, figures in answer.in_it.items():
                 leaders[queue].append(figures)
@@ -157,38 +165,6 @@ class RabbitPrometheus:
             del self._taken[queue]
 
 
-class _Node:
-    """One node's endpoint."""
-
-    def __init__(self, endpoint: Endpoint, vhost: str) -> None:
-        self._endpoint = endpoint
-        self._vhost = vhost
-        self._channels = False
-        """The node counts by channel, as far as we know."""
-
-    def ask(self) -> NodeFigures:
-        """Blocks. Raises OSError."""
-        answer = self._asked()
-        if not answer.by_queue and not self._channels:
-            self._channels = True
-            answer = self._asked()
-        elif answer.by_queue:
-            self._channels = False
-        return answer
-
-    def _asked(self) -> NodeFigures:
-        families = (*FAMILIES, CHANNELS) if self._channels else FAMILIES
-        query = "&".join(f"family={family}" for family in families)
-        body = self._endpoint.ask(f"/metrics/detailed?{query}&vhost={quote(self._vhost, safe='')}")
-        try:
-            found = read(body.decode(), self._vhost)
-        except UnicodeDecodeError as error:
-            raise self._endpoint.other() from error
-        if found is None:
-            raise self._endpoint.other()
-        return found
-
-
 class _Taken:
     """The messages taken from one queue, as one counter."""
 
@@ -211,25 +187,26 @@ class _Taken:
         return self._total
 
 
-def read(text: str, vhost: str) -> NodeFigures | None:
-    """Read a node's answer; None if it is not RabbitMQ's. An unreadable figure is None."""
+def read(body: bytes, vhost: str) -> NodeFigures | None:
+    """Read a node's answer; None if it is not RabbitMQ's."""
+    try:
+        text = body.decode()
+    except UnicodeDecodeError:
+        return None
     node = _NODE.search(text)
     if node is None:
         return None
-    in_it: dict[str, dict[str, float | None]] = defaultdict(dict)
-    taken: dict[str, dict[str, float | None]] = defaultdict(dict)
-    by_queue = _DELIVERIES in text
-    counted = frozenset(TAKEN if by_queue else TAKEN_BY_CHANNEL)
-    for name, channel, labelled_vhost, labelled_queue, written in _LINE.findall(text):
+    in_it: dict[str, dict[str, float]] = defaultdict(dict)
+    taken: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+    by_channel = _DELIVERIES not in text
+    for name, channel, labelled_vhost, queue, written in _LINE.findall(text):
         if vhost not in (labelled_vhost, _unescaped(labelled_vhost)):
             continue
-        queue, value = _unescaped(labelled_queue), _number(written)
-        if name in counted:
-            before = taken[queue].get(channel, 0.0)
-            taken[queue][channel] = None if before is None or value is None else before + value
+        if name in (TAKEN_BY_CHANNEL if by_channel else TAKEN):
+            taken[_unescaped(queue)][f"{node[1]} {channel}"] += _number(written)
         elif name in IN_IT:
-            in_it[queue][name] = value
-    return NodeFigures(node[1], in_it, taken, by_queue)
+            in_it[_unescaped(queue)][name] = _number(written)
+    return NodeFigures(node[1], in_it, taken, by_channel)
 
 
 def _check_different(nodes: list[str]) -> None:
@@ -242,22 +219,16 @@ def _check_different(nodes: list[str]) -> None:
 
 def _parts(queue: str, answers: Iterable[NodeFigures]) -> dict[str, float] | None:
     """The messages taken from the queue, by node and channel. None if a part is unknown."""
-    parts: dict[str, float] = {}
-    for answer in answers:
-        for channel, value in answer.taken.get(queue, {}).items():
-            if value is None:
-                return None
-            parts[f"{answer.node} {channel}"] = value
-    return parts
+    parts = {part: value for answer in answers for part, value in answer.taken.get(queue, {}).items()}
+    return parts if all(map(isfinite, parts.values())) else None
 
 
 def _unescaped(label: str) -> str:
     return re.sub(r'\\[\\"n]', lambda found: _ESCAPES[found[0]], label) if "\\" in label else label
 
 
-def _number(written: str) -> float | None:
+def _number(written: str) -> float:
     try:
-        value = float(written)
+        return float(written)
     except ValueError:
-        return None
-    return value if isfinite(value) else None
+        return nan

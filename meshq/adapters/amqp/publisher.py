@@ -1,4 +1,4 @@
-"""Publishing on one connection: waited calls and replies on a channel without confirms, durable messages on channels
+"""Publishes on one connection: waited calls and replies on a channel without confirms, durable messages on channels
 with confirms.
 
 The first message from a channel to a quorum queue decides what happens to all that follow:
@@ -10,7 +10,7 @@ The first message from a channel to a quorum queue decides what happens to all t
   our own reconnections.
 
 So if a queue refuses a message, or does not confirm it in time, the queue gets a channel of its own. Once the broker
-confirms a message there, that channel replaces the failed one for all queues. If the queue itself is ill, no other
+confirms a message there, that channel replaces the failed one for all queues. If the queue itself is at fault, no other
 messages wait for it. A channel without confirms notices none of this. So calls to a queue are confirmed at first; they
 go without confirms only if the broker has just confirmed one there."""
 
@@ -21,9 +21,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from meshq.adapters.amqp.channel import Channel, ChannelLost, ConfirmedChannel, Unconfirmed, message_id
+from meshq.adapters.amqp.channel import Channel, ChannelLost, ConfirmedChannel, Unconfirmed
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.frames import encode
+from meshq.adapters.amqp.frames import encode, read_header
 from meshq.ports import Clock, Publication, Published
 from meshq.tasks import guarded, happens
 
@@ -31,8 +31,8 @@ logger = logging.getLogger(__name__)
 
 WINDOW_MESSAGES = 1000
 WINDOW_BYTES = 64 * 2**20
-"""At most so many durable messages are unconfirmed at once. A window of 1,000 doubles the speed of one of 32; larger
-windows gained nothing."""
+"""The most durable messages and bytes that are unconfirmed at once. A window of 1,000 doubles the speed of one of 32;
+larger windows gained nothing."""
 
 SETTLING = 10.0
 """Seconds after a new connection or a refusal in which calls still need confirms: longer than an election takes."""
@@ -48,13 +48,13 @@ OPENED_WITHIN = 3.0
 """Seconds. When some hundred messages wait for one channel, for example for a queue without a majority, RabbitMQ stops
 reading the whole connection. Then only a new connection helps."""
 MOST_DOUBTED = 16
-"""At most so many places have a channel of their own. If more fail at once, the cause is their common channel, and the
+"""The most places that have a channel of their own. If more fail at once, the cause is their common channel, and the
 first confirm replaces it."""
 MOST_ON_TRIAL = 10
-"""Unconfirmed messages on such a channel, so that one ill queue does not fill the window for all."""
+"""The most unconfirmed messages on such a channel, so that one failing queue does not fill the window for all."""
 MOST_REMEMBERED = 10_000
-"""The most places in each table of places that calls go to. A client without meshq may get each call with another routing
-key. A full table begins anew, and the next call to each place is confirmed again."""
+"""The most places in each table of places that calls go to. A client without meshq may get each call with another
+routing key. A full table is cleared, and the next call to each place is confirmed again."""
 
 ExchangeAndKey = tuple[str, str]
 """(exchange, routing key), which the code calls a place."""
@@ -75,9 +75,9 @@ class _Doubt:
 
 
 class Publisher:
-    """`session` gives the publisher a connection; without one it refuses everything. Of calls given to `send`,
-    `on_unroutable` hears if no queue took one, and `on_unconfirmed` if one may be lost. `outside` publishes the messages for
-    clients without meshq; without it they go as all others."""
+    """`session` gives the publisher a connection; without one it refuses everything. `on_unroutable` gets the id of a
+    call given to `send` that no queue took, `on_unconfirmed` the id of one that may be lost. `outside` publishes the
+    messages for clients without meshq; without it they share the channels of all others."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Publisher:
         self._plain_places: set[ExchangeAndKey] = set()
         """Places whose calls go without confirms."""
         self._confirmed_at: dict[ExchangeAndKey, float] = {}
-        """Other place -> when the broker last confirmed a call there."""
+        """For all other places: when the broker last confirmed a call there."""
         self._calm_at = 0.0
         """Until then no place joins `_plain_places`."""
         self._common: ConfirmedChannel | None = None
@@ -128,7 +128,7 @@ class Publisher:
         does not read from this connection."""
         plain, common = await Channel.open(connection), await self._open_confirmed(connection)
         plain.on_refused = self._stop_writing
-        connection.on_return[plain.number] = lambda _, header: self._on_unroutable(message_id(header))
+        connection.on_return[plain.number] = lambda _, header: self._on_unroutable(read_header(header).message_id)
         self._plain, self._common, self._channels = plain.number, common, [common]
         try:
             await self._open_wanted(connection)
@@ -349,7 +349,7 @@ class Publisher:
 
 class Outside:
     """Publishes messages to clients without meshq on channels that no other message shares. The broker closes a channel
-    over an exchange that is missing, and over a right, and all messages on their way over the channel are lost with it.
+    if an exchange or a right is missing, and all messages in flight on that channel are lost.
 
     The channels are opened for the first such message, so that a service without such clients has none."""
 
@@ -373,8 +373,8 @@ class Outside:
     async def run(
         self, connection: FastConnection, ready: Callable[[], None], refused: Callable[[ChannelLost], None]
     ) -> None:
-        """Publish on this connection until it ends. `ready` is called whenever `send` may work again, `refused` whenever
-        the broker closed a channel. Raises TimeoutError if the broker does not read from this connection."""
+        """Publish on this connection until it ends. `ready` is called whenever `send` may work again, `refused`
+        whenever the broker closed a channel. Raises TimeoutError if the broker does not read from this connection."""
         try:
             await self._wanted.wait()
             while True:
@@ -399,9 +399,9 @@ class Outside:
 LEAST, MOST = 3.0, 30.0
 """Seconds. A majority writes to disk in milliseconds, and an election is over in a few seconds."""
 TIMES = 4.0
-"""The patience is so many times the slowest confirm of the last second."""
+"""The patience is this multiple of the slowest confirm of the last second."""
 FADES = 0.8
-"""But it shrinks by no more than this factor per second."""
+"""The patience shrinks by at most this factor per second."""
 
 
 class Patience:
@@ -419,7 +419,7 @@ class Patience:
         """The broker confirmed nothing in the last second."""
 
     def confirmed(self, took: float) -> None:
-        """The broker took so many seconds for a confirm."""
+        """Record that a confirm took `took` seconds."""
         if self._slowest is None or took > self._slowest:
             self._slowest = took
 

@@ -8,17 +8,17 @@ import logging
 import random
 import ssl
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 import pika
 
 from meshq.adapters.amqp.channel import ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.url import AmqpUrl, explain
-from meshq.tasks import happens, settle
+from meshq.tasks import happens
 
 logger = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT = 5.0
 GOODBYE_TIMEOUT = 3.0
 HEARTBEAT = 10
 """Seconds of silence after which a broker counts as dead: a node that is cut off or stopped sends no reset. RabbitMQ's
@@ -28,109 +28,79 @@ FIRST_BACKOFF, MOST_BACKOFF = 0.1, 5.0
 Session = Callable[[FastConnection], Awaitable[None]]
 
 
+@dataclass(eq=False, repr=False)  # a repr would show the password of `url`
 class Reconnecting:
-    def __init__(
-        self,
-        url: AmqpUrl,
-        name: str,
-        password: Callable[[], str],
-        tls: Callable[[], ssl.SSLContext] | None,
-        session: Session,
-        on_change: Callable[[], None],
-    ) -> None:
+    url: AmqpUrl
+    name: str
+    password: Callable[[], str]
+    tls: Callable[[], ssl.SSLContext] | None
+    session: Session
+    on_change: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.fault = "no connection to the broker yet"
-        self._url = url
-        self._name = name
-        self._password = password
-        self._tls = tls
-        self._session = session
-        self._on_change = on_change
         self.connection: FastConnection | None = None
         """None while there is no open connection."""
-        self._next = random.randrange(len(url.hosts))
+        self._next = random.randrange(len(self.url.hosts))
         self.tried = asyncio.Event()
         """Set after the first connection, or after every host failed."""
         self._stop = asyncio.Event()
-        self._idle = asyncio.Event()
-        """Set while there is neither a connection nor an attempt at one."""
-        self._idle.set()
 
     async def run(self) -> None:
         failures = 0
         while not self._stop.is_set():
-            host, port = self._url.hosts[self._next % len(self._url.hosts)]
+            host, port = self.url.hosts[self._next % len(self.url.hosts)]
             self._next += 1
             error = await self._connect_and_run(host, port)
             if self._stop.is_set():
                 return
-            failures = (
-                failures + 1 if self.fault else 1
-            )  # `up` clears the fault, so this is the first failure of a new series
-            self._say(explain(error, self._url, host, port))
+            # `up` clears the fault, so without one this is the first failure of a new series.
+            failures = failures + 1 if self.fault else 1
+            self._say(explain(error, self.url, host, port))
             # The next host may be up, so it is tried soon. After a pass over all hosts the pause grows.
-            passes, rest = divmod(failures, len(self._url.hosts))
+            passes, rest = divmod(failures, len(self.url.hosts))
             if passes:
                 self.tried.set()
             backoff = FIRST_BACKOFF if rest else min(FIRST_BACKOFF * 2**passes, MOST_BACKOFF)
             await happens(self._stop, backoff * random.uniform(0.5, 1.5))
 
     async def close(self, timeout: float) -> None:
-        """Close the connection properly, for at most `timeout` seconds. If an attempt to connect is under way, it ends
-        first, so that no connection is left behind."""
+        """Close the connection properly, for at most `timeout` seconds. Cancel `run` afterwards: that ends an attempt to
+        connect."""
         self._stop.set()
         self.fault = "closed"
-        if self.connection is not None and self.connection.is_open:
-            self.connection.close()
-        try:
-            async with asyncio.timeout(timeout):
-                await self._idle.wait()
-        except TimeoutError:
-            logger.warning("%s: the broker did not confirm the end of the connection in %.0f s", self._name, timeout)
-            self.cut()
+        if self.connection is not None and not await _say_goodbye(self.connection, timeout):
+            logger.warning("%s: the broker did not confirm the end of the connection in %.0f s", self.name, timeout)
 
     def cut(self) -> None:
         """Drop the connection as if the network had failed."""
-        if self.connection is not None and self.connection._transport is not None:
-            self.connection._transport.abort()
+        if self.connection is not None:
+            self.connection.cut()
 
     async def _connect_and_run(self, host: str, port: int) -> BaseException:
-        loop = asyncio.get_running_loop()
-        opened: asyncio.Future[None] = loop.create_future()
-        closed: asyncio.Future[BaseException] = loop.create_future()
-
-        def on_closed(error: BaseException) -> None:
-            self._idle.set()
-            settle(closed, error)
-
-        self._idle.clear()
-        connection = FastConnection(
-            self._parameters(host, port), on_open=lambda: opened.set_result(None), on_closed=on_closed
-        )
-        await asyncio.wait((opened, closed), return_when=asyncio.FIRST_COMPLETED)
-        if not opened.done():
-            return closed.result()
-        self.connection = connection
         try:
-            error = await self._run_session(connection, closed)
-            if connection.is_open:  # there is never more than one
-                connection.close()
-            _, still_open = await asyncio.wait((closed,), timeout=GOODBYE_TIMEOUT)
-            if still_open:
-                self.cut()
+            connection = self.connection = await FastConnection.open(self._parameters(host, port))
+        except Exception as error:  # noqa: BLE001 - `run` reports every reason and tries again
             return error
+        try:
+            reason = await self._run_session(connection)
+            await _say_goodbye(connection, GOODBYE_TIMEOUT)
+            return reason
         finally:
+            connection.cut()  # never two connections at once
             self.connection = None
 
-    async def _run_session(self, connection: FastConnection, closed: "asyncio.Future[BaseException]") -> BaseException:
+    async def _run_session(self, connection: FastConnection) -> BaseException:
         if self._stop.is_set():
             return ConnectionError("closed")
-        running = asyncio.ensure_future(self._session(connection))
+        closed = connection.closed
+        running = asyncio.ensure_future(self.session(connection))
         try:
             await asyncio.wait((running, closed), return_when=asyncio.FIRST_COMPLETED)
             if not closed.done():
                 error = running.exception() or ConnectionError("the session ended")
                 if not isinstance(error, ChannelLost | TimeoutError | ConnectionError):
-                    logger.error("%s: the session failed", self._name, exc_info=error)
+                    logger.error("%s: the session failed", self.name, exc_info=error)
                 return error
             return closed.result()
         finally:
@@ -143,9 +113,9 @@ class Reconnecting:
         if self._stop.is_set():
             return
         if self.fault:
-            logger.info("%s: connected to the broker", self._name)
+            logger.info("%s: connected to the broker", self.name)
         self.fault = ""
-        self._on_change()
+        self.on_change()
 
     def refused(self, fault: str) -> None:
         """The broker answers, but refuses something that the session needs."""
@@ -154,23 +124,26 @@ class Reconnecting:
 
     def _say(self, fault: str) -> None:
         if fault != self.fault:
-            logger.warning("%s: %s; trying again", self._name, fault)
+            logger.warning("%s: %s; trying again", self.name, fault)
         self.fault = fault
-        self._on_change()
+        self.on_change()
 
     def _parameters(self, host: str, port: int) -> pika.ConnectionParameters:
         return pika.ConnectionParameters(
             host=host,
             port=port,
-            virtual_host=self._url.vhost,
-            credentials=pika.PlainCredentials(self._url.user, self._password()),
+            virtual_host=self.url.vhost,
+            credentials=pika.PlainCredentials(self.url.user, self.password()),
             heartbeat=HEARTBEAT,
-            # `run` makes all further attempts. And a blocked connection is a state that the publisher reports, so it
-            # needs no timeout.
-            connection_attempts=1,
-            socket_timeout=CONNECT_TIMEOUT,
-            stack_timeout=2 * CONNECT_TIMEOUT,
-            blocked_connection_timeout=None,
-            client_properties={"connection_name": self._name, "product": "meshq"},
-            ssl_options=None if self._tls is None else pika.SSLOptions(self._tls(), host),
+            blocked_connection_timeout=None,  # the publisher reports a blocked connection, and waits
+            client_properties={"connection_name": self.name, "product": "meshq"},
+            ssl_options=None if self.tls is None else pika.SSLOptions(self.tls(), host),
         )
+
+
+async def _say_goodbye(connection: FastConnection, timeout: float) -> bool:
+    """Close the connection. Returns whether the broker confirmed that within `timeout` seconds."""
+    if connection.is_open:
+        connection.close()
+    await asyncio.wait((connection.closed,), timeout=timeout)
+    return connection.closed.done()

@@ -30,11 +30,12 @@ _LIMIT = re.compile(r"message size \d+ is larger than .*max size (\d+)")
 
 
 class Sizes:
-    """Stands before a publisher. `on_known` is called when `send` may work again."""
+    """Wraps a publisher, and holds back large messages until the limit is known. `on_known` is called when `send` may
+    work again."""
 
     def __init__(self, publisher: Publisher, user: str, tasks: Tasks, on_known: Callable[[], None]) -> None:
         self.largest: int | None = None
-        """The broker's limit, if the present connection has met it."""
+        """The broker's limit in bytes; None until a message on the present connection has exceeded it."""
         self._publisher = publisher
         self._user = user
         self._tasks = tasks
@@ -48,7 +49,7 @@ class Sizes:
         self._waiting_bytes = 0
 
     def connected(self, connection: FastConnection) -> None:
-        """The limit may differ now, or this may be another broker."""
+        """Forget the limit: it may have changed, or this may be another broker."""
         self._connection, self._taken, self.largest = connection, UNTRIED, None
 
     def send(self, publication: Publication) -> bool:

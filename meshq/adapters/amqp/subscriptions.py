@@ -4,7 +4,6 @@ cancelled."""
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,9 +11,9 @@ from meshq.adapters.amqp.channel import Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import GONE_WITHIN, ChannelConsumer, log_arguments
 from meshq.adapters.amqp.topology import Declarer, fault
-from meshq.core import topology
-from meshq.core.topology import Desired, holds_calls
+from meshq.core.topology import ONE_AT_A_TIME, Desired
 from meshq.ports import Delivery
+from meshq.tasks import in_time
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +54,7 @@ class ChannelSubscription:
 
 
 class Consumers:
-    """`changed` is set when `consume_all` has something to do."""
+    """The wanted consumers. `changed` is set when `consume_all` has work to do."""
 
     def __init__(self, name: str, user: str, desired: Desired, changed: asyncio.Event) -> None:
         self._name = name
@@ -102,9 +101,7 @@ class Consumers:
     async def left(self) -> None:
         """Wait until the broker knows of all cancellations. After that the connection may close."""
         stopped = (s.consumer.left() for s in self._all if s.cancelled and s.consumer is not None)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(GONE_WITHIN):
-                await asyncio.gather(*stopped)
+        await in_time(asyncio.gather(*stopped), GONE_WITHIN)
 
     def end(self) -> None:
         """The connection is gone."""
@@ -116,19 +113,10 @@ class Consumers:
         if subscription.cancelled:
             channel.close()
             return []
-        consumer = ChannelConsumer(
-            connection,
-            channel,
-            subscription.queue,
-            subscription.on_delivery,
-            in_order=subscription.in_order
-            or any(
-                queue.name == subscription.queue and topology.ONE_AT_A_TIME in queue.arguments
-                for queue in self._desired.all.queues
-            ),
-            calls=holds_calls(subscription.queue),
-            most=subscription.prefetch if subscription.arguments else None,
-        )
+        queue = subscription.queue
+        single = any(each.name == queue and ONE_AT_A_TIME in each.arguments for each in self._desired.all.queues)
+        in_order = subscription.in_order or single
+        consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
         subscription.consumer = consumer  # deliveries, and even a cancellation, may come before the answer is handled
         try:
             await consumer.start(subscription.prefetch, subscription.arguments)
@@ -137,7 +125,7 @@ class Consumers:
                 return []
             if lost.code == 0:
                 raise
-            return [fault(f"queue {subscription.queue}", lost, self._user, {subscription.queue: "read"})]
+            return [fault(f"queue {queue}", lost, self._user, {queue: "read"})]
         for end in (channel.lost, consumer.cancelled):
             end.add_done_callback(lambda _: self._changed.set())
         return []

@@ -1,4 +1,4 @@
-"""Declaring the wanted topology, and deleting queues that nobody needs any more.
+"""Declares the wanted topology, and deletes queues that nobody needs any more.
 
 Declaring: if the broker refuses a declaration, it closes the channel. So each fault costs one channel, and the rest is
 still declared. The shared part (core.topology.shared) belongs to the mesh and usually comes from
@@ -29,9 +29,7 @@ T = TypeVar("T")
 
 NOT_FOUND, ACCESS_REFUSED = 404, 403
 
-_SHARED_EXCHANGES, _SHARED_QUEUES, _SHARED_BINDINGS = map(
-    frozenset, (shared().exchanges, shared().queues, shared().bindings)
-)
+_SHARED = shared()
 
 Rights = Mapping[str, str]
 """Queue or exchange -> the right (configure, write or read) that an operation needs on it."""
@@ -52,15 +50,11 @@ class Declarer:
 
     async def assert_all(self, wanted: Topology) -> list[str]:
         """Returns the faults, each a sentence. Raises ChannelLost with code 0 if the connection ended; TimeoutError."""
-        shared = Topology(
-            tuple(exchange for exchange in wanted.exchanges if exchange in _SHARED_EXCHANGES),
-            tuple(queue for queue in wanted.queues if queue in _SHARED_QUEUES),
-            tuple(binding for binding in wanted.bindings if binding in _SHARED_BINDINGS),
-        )
-        return await self._assert_shared(shared) + await self._assert_own(without(wanted, shared))
+        own = without(wanted, _SHARED)
+        return await self._assert_shared(without(wanted, own)) + await self._assert_own(own)
 
     async def _assert_shared(self, shared: Topology) -> list[str]:
-        """See the module."""
+        """The module's docstring explains the order."""
         mark = tuple(exchange for exchange in shared.exchanges if exchange.name == EVENTS)
         complete = not await self.missing(mark)
         faults = []
@@ -143,11 +137,10 @@ class Declarer:
         source, destination = binding.source, binding.destination
         what, rights = f"binding of {destination} to {source}", {destination: "write", source: "read"}
         if binding.to_exchange:
-            ends = {"source": source, "destination": destination}
-            return await self._try(what, rights, f"exchange_{verb}", routing_key=binding.key, **ends)
-        return await self._try(
-            what, rights, f"queue_{verb}", routing_key=binding.key, exchange=source, queue=destination
-        )
+            operation, ends = f"exchange_{verb}", {"source": source, "destination": destination}
+        else:
+            operation, ends = f"queue_{verb}", {"exchange": source, "queue": destination}
+        return await self._try(what, rights, operation, routing_key=binding.key, **ends)
 
     async def _look(self, look: Callable[[Channel, str], Awaitable[T]], name: str) -> T | None:
         """The answer about this queue or exchange; None if it does not exist. Raises ChannelLost with code 0,
@@ -225,35 +218,35 @@ def refused_publish(text: str) -> tuple[str, str] | None:
 
 
 def unusable_exchange(text: str) -> str:
-    """The exchange that takes no message of any client, because it does not exist or is internal, if it belongs to others;
-    else ""."""
+    """The foreign exchange that this refusal calls missing or internal; "" for any other refusal."""
     found = _UNUSABLE.search(text)
     return "" if found is None or found[1].startswith(PREFIX) else found[1]
 
 
 LOOK_EVERY = 0.1
 QUIET_LOOKS = 5
-"""So many checks in a row must find a queue empty and unused. Messages that were routed to the queue before it was
+"""This many checks in a row must find a queue empty and unused. Messages that were routed to the queue before it was
 unbound may still come from another node."""
 MOST_LOOKS = 30
 ANSWER_WITHIN = 0.25
 """Seconds. If a queue has no leader, the broker waits at least as long before it answers 0 and 0."""
 PROOFS = 5
-"""Attempts at a proof. A busy broker may be too slow for one."""
+"""Attempts to prove that a queue is empty. A busy broker may be too slow for one."""
 
 
-async def quiet(connection: FastConnection, queues: Sequence[str]) -> list[str]:
+async def quiet(declarer: Declarer, queues: Sequence[str]) -> list[str]:
     """Watch these queues for a few seconds. Returns those that stayed empty and unused for half a second. Raises
     ChannelLost with code 0, TimeoutError."""
     looks = dict.fromkeys(queues, 0)
     found = []
     for _ in range(MOST_LOOKS):
         for queue in list(looks):
-            ready, consumers = await _figures(connection, queue)
-            looks[queue] = 0 if consumers else looks[queue] + 1
-            if ready:
+            stats = await declarer.stats(queue)
+            if stats is None or stats.ready:
                 del looks[queue]
-            elif looks[queue] >= QUIET_LOOKS:
+                continue
+            looks[queue] = 0 if stats.consumers else looks[queue] + 1
+            if looks[queue] >= QUIET_LOOKS:
                 del looks[queue]
                 found.append(queue)
         if not looks:
@@ -295,19 +288,6 @@ async def delete_all(connection: FastConnection, queue: str, user: str) -> int |
     return None if deleted is None else int(deleted.method.message_count)
 
 
-async def _figures(connection: FastConnection, queue: str) -> tuple[int, int]:
-    """(ready messages, consumers). A missing queue gives (1, 0), so that nobody deletes it."""
-    channel = await Channel.open(connection)
-    try:
-        return await channel.figures(queue)
-    except ChannelLost as lost:
-        if lost.code == 0:
-            raise
-        return 1, 0
-    finally:
-        channel.close()
-
-
 async def _empty(connection: FastConnection, channel: Channel, queue: str) -> bool:
     """Whether the queue is certainly empty and has no other consumer."""
     got: list[None] = []
@@ -316,7 +296,7 @@ async def _empty(connection: FastConnection, channel: Channel, queue: str) -> bo
     seen = []
     await channel.call(inner.basic_qos, prefetch_count=1)
     for tag in ("meshq-first", "meshq-second"):
-        await channel.call(inner.basic_consume, queue=queue, consumer_tag=tag, on_message_callback=lambda *_: None)
+        await channel.consume(queue, consumer_tag=tag)
         seen.append(await _soon(channel, queue))
         await channel.call(inner.basic_cancel, consumer_tag=tag)
         seen.append(await _soon(channel, queue))

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from urllib.parse import unquote, urlsplit
 
 import pika.exceptions
-from pika.adapters.utils import connection_workflow
 
 from meshq.core.names import parse_server
 
@@ -23,8 +22,8 @@ class AmqpUrl:
 
 
 def parse(url: str) -> AmqpUrl:
-    """The ValueError repeats no part of the URL, which may hold a password. Missing parts are RabbitMQ's defaults:
-    guest, guest, the port of the scheme, the virtual host `/`."""
+    """Raises ValueError, whose message repeats no part of the URL, which may hold a password. Missing parts are
+    RabbitMQ's defaults: guest, guest, the port of the scheme, the virtual host `/`."""
     parts = urlsplit(url)
     if parts.scheme not in ("amqp", "amqps"):
         raise ValueError("the broker's URL must begin with amqp:// or amqps://")
@@ -57,10 +56,9 @@ def _host(text: str, default_port: int) -> tuple[str, int]:
         ) from None
 
 
-def explain(error: BaseException, url: AmqpUrl, host: str, port: int) -> str:
+def explain(cause: BaseException, url: AmqpUrl, host: str, port: int) -> str:
     """Why the connection failed, and what to do about it."""
     at = f"the broker at {host}:{port}"
-    cause = _root(error)
     match cause:
         case pika.exceptions.ProbableAuthenticationError() | pika.exceptions.AuthenticationError():
             return f"{at} refuses the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
@@ -93,21 +91,3 @@ def explain(error: BaseException, url: AmqpUrl, host: str, port: int) -> str:
         case pika.exceptions.StreamLostError():
             return f"the connection to {at} was lost"
     return f"{at}: {str(cause) or type(cause).__name__}"
-
-
-def _root(error: BaseException) -> BaseException:
-    """The first cause. pika wraps it several times."""
-    for _ in range(10):
-        inner: object = None
-        if isinstance(error, connection_workflow.AMQPConnectionWorkflowFailed):
-            inner = error.exceptions[-1] if error.exceptions else None
-        elif isinstance(error, connection_workflow.AMQPConnectorException | pika.exceptions.AMQPConnectionError):
-            inner = getattr(error, "exception", None) or next(
-                (a for a in error.args if isinstance(a, BaseException)), None
-            )
-        if isinstance(inner, TimeoutError | connection_workflow.AMQPConnectorStackTimeout):
-            return TimeoutError()
-        if not isinstance(inner, BaseException):
-            return error
-        error = inner
-    return error

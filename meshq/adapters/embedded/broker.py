@@ -5,12 +5,12 @@ topology. Everything happens on one event loop. `send` queues a message at once,
 it, so no consumer runs inside another one's `send`. Only durable messages leave the loop: they go to the store's
 thread, and enter their queues (and are confirmed) after its commit. Their acknowledgements are written later, in order.
 
-Exchanges and queues are declared in exchange.py. A message's way is in messages.py and delivery.py, queues and logs in
-queue.py and log.py, the time of deliveries in turns.py, the disk in file.py.
+Exchanges and queues are declared in exchange.py. A message's life cycle is in messages.py and delivery.py, queues and
+logs in queue.py and log.py, scheduling in turns.py, storage in file.py.
 
 Differences from RabbitMQ:
 - Users have no rights, so `user_id` is the name given to `connect`.
-- A returned message gets its old place back. RabbitMQ puts it behind messages that were returned earlier.
+- A requeued message gets its old position back. RabbitMQ puts it behind messages that were requeued earlier.
 - A dead letter without a queue blocks no others. It is tried again after each declaration, not every few minutes.
 - A delay lasts exactly as long as its levels together, even through restarts. In RabbitMQ each level begins anew."""
 
@@ -18,12 +18,13 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from meshq.adapters.embedded.delivery import Holder, QueueOrLog, read_offset
 from meshq.adapters.embedded.exchange import Places
-from meshq.adapters.embedded.file import DiskRecords, MessageStore, WriteBatch
+from meshq.adapters.embedded.file import DiskRecords, MessageStore
 from meshq.adapters.embedded.log import EmbeddedLog, MemoryRecords
 from meshq.adapters.embedded.messages import Messages
 from meshq.adapters.embedded.queue import EmbeddedQueue
@@ -41,7 +42,7 @@ from meshq.ports import (
     QueueStats,
     ReplyHandler,
 )
-from meshq.tasks import guarded
+from meshq.tasks import guarded, nothing
 
 log = logging.getLogger(__name__)
 NO_LIMIT = 2**31
@@ -53,14 +54,15 @@ class EmbeddedBroker:
 
     def __init__(self, hub: "EmbeddedHub", user: str) -> None:
         self.user = user
-        self.secret = user.encode()[:64]  # broker and clients are one process, so it need not be secret
+        self.secret = user.encode()[:64]  # broker and clients are one process, so this need not be secret
+        self.largest: int | None = hub.messages.largest
+        self.priorities: Priorities | None = None
         self._hub = hub
         self._desired = Desired(Topology())
         self._subscriptions: list[EmbeddedSubscription] = []
         self._replies: tuple[str, str, ReplyHandler] | None = None
         self._callbacks: list[Callable[[BrokerState], None]] = []
-        self._opened = False
-        # For the present connection:
+        # For the current connection:
         self._connected = False
         self._reason = "not opened yet"
         self._faults: dict[str, str] = {}
@@ -70,14 +72,15 @@ class EmbeddedBroker:
         self._said = self.state
 
     async def open(self) -> None:
-        """Connect, also again after `drop` or `close`."""
+        """Connect, or reconnect after `drop` or `close`."""
         if self._connected:
             return
         self._hub.attach(self)
-        self._connected, self._opened, self._reason = True, True, ""
+        self._connected, self._reason, self.priorities = True, "", Priorities.STRICT
         self._faults = self._hub.declare(self._desired.all, self)
         for subscription in self._subscriptions:
-            self._hub.places.consume(subscription.queue, subscription.holder, self)
+            if not subscription.cancelled:
+                self._hub.places.consume(subscription.queue, subscription.holder, self)
         self._consume_replies()
         self.state_changed()
 
@@ -87,20 +90,17 @@ class EmbeddedBroker:
         self.drop("closed")
 
     def drop(self, reason: str) -> None:
-        """Break the connection, as a network failure would. `open` makes the next one. For tests and drills."""
+        """Break the connection, as a network failure would. `open` reconnects. For tests and drills."""
         if not self._connected:
             return
         self._connected, self._reason = False, reason
         self._faults = {}
-        for subscription in list(self._subscriptions):
+        for subscription in self._subscriptions:
             self._hub.places.stop_consuming(subscription.holder)
             subscription.holder.lose()
-            if subscription.cancelled:
-                self._subscriptions.remove(subscription)
         held, self._held = self._held, set()
         for holder in held:
             holder.lose()
-        replies_lost = self._reply_holder is not None
         if self._reply_holder is not None:
             self._hub.places.stop_consuming(self._reply_holder)
         self.reply_to, self._reply_holder = "", None
@@ -108,8 +108,7 @@ class EmbeddedBroker:
         if self._replies is not None:
             handler = self._replies[2]
             guarded(handler.on_sends_lost)
-            if replies_lost:
-                guarded(handler.on_replies_lost)
+            guarded(handler.on_replies_lost)
         self.state_changed()
 
     @property
@@ -121,15 +120,12 @@ class EmbeddedBroker:
         self._callbacks.append(callback)
 
     def state_changed(self) -> None:
-        """Tell the state if it has changed."""
-        state = self.state
-        if state != self._said:
-            self._said = state
-            for callback in self._callbacks:
-                guarded(callback, state)
+        if self.state != self._said:
+            self._said = self.state
+            self.tell_state()
 
-    def tell_room(self) -> None:
-        """There is room for messages again."""
+    def tell_state(self) -> None:
+        """Also called when there is room for messages again, so that senders retry."""
         for callback in self._callbacks:
             guarded(callback, self.state)
 
@@ -157,21 +153,15 @@ class EmbeddedBroker:
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         return self._hub.stats(queues) if self._connected else []
 
-    @property
-    def largest(self) -> int | None:
-        return self._hub.messages.largest
-
     def send(self, publication: Publication) -> bool:
         if not self._connected:
             return False
         sent = self._hub.messages.send(publication, self.user)
-        if sent is None:  # no queue takes the message
-            if self._replies is not None and publication.kind != "reply":  # nobody waits for the outcome of a reply
-                # The caller does not yet expect an answer, so it hears of this in the next turn.
-                handler = self._replies[2]
-                asyncio.get_running_loop().call_soon(guarded, handler.on_unroutable, publication.message_id)
-            return True
-        return sent
+        # Nobody waits for the outcome of a reply.
+        if sent is Published.UNROUTABLE and self._replies is not None and publication.kind != "reply":
+            # The caller does not yet expect an answer, so it hears of this in the next turn.
+            asyncio.get_running_loop().call_soon(guarded, self._replies[2].on_unroutable, publication.message_id)
+        return sent in (Published.CONFIRMED, Published.UNROUTABLE)
 
     def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
         if self._connected:
@@ -188,39 +178,27 @@ class EmbeddedBroker:
         offset: int | str | None = None,
         in_order: bool = False,
     ) -> "EmbeddedSubscription":
-        """`in_order` changes nothing: messages always return to their old places."""
+        """`in_order` has no effect: requeued messages always get their old positions back."""
         if prefetch < 1:
             raise ValueError(f"prefetch {prefetch}: a consumer that may hold nothing gets nothing")
-        subscription = EmbeddedSubscription(self, queue, Holder(prefetch, on_delivery, read_offset(offset)))
+        subscription = EmbeddedSubscription(self._hub.places, queue, Holder(prefetch, on_delivery, read_offset(offset)))
         self._subscriptions = [s for s in self._subscriptions if not s.over]
         self._subscriptions.append(subscription)
         if self._connected:
             self._hub.places.consume(queue, subscription.holder, self)
         return subscription
 
-    def cancel(self, subscription: "EmbeddedSubscription") -> None:
-        if self._connected:
-            self._hub.places.stop_consuming(subscription.holder)
-        elif subscription in self._subscriptions:
-            self._subscriptions.remove(subscription)
-
     async def peek(self, queue: str, most: int) -> Peeked:
         if not self._connected:
             raise BrokerAway(f"the messages of queue {queue!r} cannot be read: {self._reason}")
-        deliveries: list[Delivery] = []
-        holder = Holder(most, deliveries.append)
-        behind = self._hub.peek(queue, holder, most, self)
+        holder, behind = self._hub.peek(queue, most, self)
         self._held.add(holder)
 
         async def release() -> None:
             self._held.discard(holder)
             holder.lose()
 
-        return Peeked(deliveries, behind, release)
-
-    @property
-    def priorities(self) -> Priorities | None:
-        return Priorities.STRICT if self._opened else None
+        return Peeked(list(holder.unsettled.values()), behind, release)
 
     def open_replies(self, service: str, instance: str, handler: ReplyHandler) -> None:
         self._replies = (service, instance, handler)
@@ -239,19 +217,18 @@ class EmbeddedBroker:
         self.reply_to = reply_key(service, instance, epoch)
 
 
+@dataclass(eq=False)
 class EmbeddedSubscription:
-    """A consumer of a client. Every connection of the client starts it anew."""
+    """A client's consumer. It restarts with every new connection."""
 
-    def __init__(self, client: EmbeddedBroker, queue: str, holder: Holder) -> None:
-        self.queue = queue
-        self.holder = holder
-        self.cancelled = False
-        self._client = client
+    places: Places
+    queue: str
+    holder: Holder
+    cancelled: bool = False
 
     def cancel(self) -> None:
-        if not self.cancelled:
-            self.cancelled = True
-            self._client.cancel(self)
+        self.cancelled = True
+        self.places.stop_consuming(self.holder)
 
     @property
     def over(self) -> bool:
@@ -269,22 +246,21 @@ MEMORY_LOG_BYTES = 16 * 1024 * 1024
 
 
 class EmbeddedHub:
-    """The broker. `path` is the file of its durable queues, made if necessary, with a `.lock` beside it. None keeps the
-    queues in memory. `bounds` are those of Messages. Raises meshq.adapters.lock.Unusable."""
+    """The broker. `path` is the file of its durable queues, created if necessary, with a `.lock` file beside it. None
+    keeps the queues in memory. `bounds` are passed to Messages. Raises meshq.adapters.lock.Unusable."""
 
     def __init__(self, path: Path | None, clock: Clock, **bounds: int) -> None:
         self._clock = clock
         self._clients: list[EmbeddedBroker] = []
         self._loop: asyncio.AbstractEventLoop | None = None
         self._store_fault = ""
-        self._store = None if path is None else MessageStore(path)
-        self._turns = Turns(clock)
-        self.places = Places(self._make, self._store)
-        self.messages = Messages(clock, self.places, self._turns, self._store, self._on_room, **bounds)
+        self._store = None if path is None else MessageStore(path, partial(self._on_store_error, path))
+        self.turns = Turns(clock)
+        self.places = Places(self._make)
+        self.messages = Messages(clock, self.places, self.turns, self._store, self._on_room, **bounds)
         if self._store is not None:
-            stored = self._store.load()
-            self.places.restore(stored.topology)
-            self.messages.restore(stored)
+            self.places.restore(self._store)
+            self.messages.restore(self._store)
         self._own_faults = self.declare(shared(), None)
 
     def connect(self, user: str) -> EmbeddedBroker:
@@ -295,7 +271,7 @@ class EmbeddedHub:
         """Close every client, write all changes, and close the file."""
         for client in list(self._clients):
             await client.close()
-        self._turns.stop()
+        self.turns.stop()
         if self._store is not None:
             await self._store.close()
 
@@ -303,21 +279,17 @@ class EmbeddedHub:
     def fault(self) -> str:
         return "; ".join(filter(None, [self._store_fault, *self._own_faults.values()]))
 
-    def tick(self) -> None:
-        """Handle expired messages now, for tests that control the clock. Otherwise a timer does it."""
-        self._turns.tick()
-
     def attach(self, client: EmbeddedBroker) -> None:
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
             if self._store is not None:
-                self._store.start(loop, self._on_store_fault)
-            self._turns.start(loop)
+                self._store.start()
+            self.turns.start(loop)
         self._clients.append(client)
 
     def detach(self, client: EmbeddedBroker) -> None:
-        """The client is gone, and so are its exclusive queues."""
+        """Forget the client and delete its exclusive queues."""
         self._clients.remove(client)
         self.places.let_go(client)
 
@@ -325,40 +297,43 @@ class EmbeddedHub:
         """Return when all earlier messages are on the disk or refused, and their senders know."""
         if self._store is not None and self._store.started:
             written = asyncio.Event()
-            self._store.append(WriteBatch(), lambda _: written.set())
+            self._store.append([], lambda _: written.set())
             await written.wait()
 
-    def _on_store_fault(self, fault: str) -> None:
-        self._store_fault = fault
-        if fault:
-            log.error("%s", fault)
+    def _on_store_error(self, path: Path, error: str) -> None:
+        self._store_fault = ""
+        if error:
+            self._store_fault = (
+                f"the queues in {path.parent} cannot be written ({error}): free some space there; "
+                "durable messages are refused until the queues can be written again"
+            )
+            log.error("%s", self._store_fault)
         for client in list(self._clients):
             client.state_changed()
 
     def _on_room(self) -> None:
-        """In the next turn, because the caller that made the room has not finished."""
+        """Tell the clients in the next turn of the loop, because the code that freed the room is still running."""
         if self._loop is not None:
             self._loop.call_soon(self._tell_room)
 
     def _tell_room(self) -> None:
         for client in list(self._clients):
-            client.tell_room()
+            client.tell_state()
 
     def declare(self, topology: Topology, client: EmbeddedBroker | None) -> dict[str, str]:
-        """Declare everything that does not exist. Returns name -> fault for each thing that exists with other
-        properties."""
+        """Declare everything that does not exist. Returns name -> fault for each declaration that failed."""
         faults = self.places.declare(topology, client)
         self.messages.try_stuck()
         return faults
 
-    def peek(self, name: str, holder: Holder, most: int, client: EmbeddedBroker) -> int:
-        """Give the holder the first `most` messages of a queue. Returns the number of messages behind them; 0 if there
-        is no such queue."""
-        place = self.places.usable(name, client)
+    def peek(self, name: str, most: int, client: EmbeddedBroker | None) -> tuple[Holder, int]:
+        """A holder with the first `most` messages of a queue, and the number of messages behind them. A queue that does
+        not exist counts as empty."""
+        holder, place = Holder(most, nothing), self.places.usable(name, client)
         if not isinstance(place, EmbeddedQueue):
-            return 0
+            return holder, 0
         place.peek(holder, most, self._clock.monotonic())
-        return place.stats(self._clock.monotonic()).ready or 0
+        return holder, place.figures.ready or 0
 
     def _make(self, spec: Queue) -> QueueOrLog:
         now = self._clock.monotonic()

@@ -29,26 +29,26 @@ class DeadLetterTarget(NamedTuple):
     key: str | None
     """None: each message keeps its own key."""
     kept: bool
-    """At least once: if no queue takes a dead letter, it waits for one. Otherwise it is dropped."""
+    """True for at-least-once: a dead letter that no queue takes waits for one instead of being dropped."""
 
 
 class Death(NamedTuple):
-    """A queue gave a message up for one reason, `times` times."""
+    """One entry of `x-death`: a queue dead-lettered the message `times` times for this reason."""
 
     queue: str
     reason: str
     exchange: str
-    """The message had been published to this exchange, with this `key`."""
+    """The exchange to which the message had been published, with `key`."""
     key: str
     at_ms: int
-    """The first time, in mesh time."""
+    """When this first happened, in mesh time."""
     expiration_ms: int | None
-    """The expiration that the message had. It has none any more."""
+    """The message's original expiration, which dead-lettering removes."""
     times: int = 1
 
 
 Deaths = tuple[Death, ...]
-"""The deaths of one message, the latest first. Each pair of queue and reason is there once."""
+"""The deaths of one message, the latest first. Each pair of queue and reason appears once."""
 
 
 def dead_letters(arguments: Mapping[str, str | int]) -> DeadLetterTarget | None:
@@ -93,7 +93,7 @@ def unpack_deaths(packed: bytes | None) -> Deaths:
 
 
 OVERHEAD = 512
-"""Bytes for a message without its body, roughly."""
+"""The approximate bytes that a message takes besides its body."""
 
 
 @dataclass(slots=True, eq=False)
@@ -105,13 +105,13 @@ class DiskBody:
     kept: bool
     """The body is also in memory, in the publications of its messages. Otherwise their publications have no body."""
     references: int = 0
-    """The number of its messages."""
+    """The number of messages that share the body."""
 
 
 @dataclass(slots=True, eq=False)
 class QueuedMessage:
-    """A message in one queue, until it is acknowledged, moved or dropped. Or a record of a log, on its way in or at one
-    reader."""
+    """A message in one queue, until it is acknowledged, moved or dropped. Also a log record while it is being written
+    or held by a reader."""
 
     seq: int
     """Grows in the order of arrival; in a log it is the record's number."""
@@ -121,10 +121,10 @@ class QueuedMessage:
     arrived: float
     """In monotonic time, like `expires`."""
     on_disk: DiskBody | None = None
-    """None: the message ends with the process."""
+    """None if the message is only in memory."""
     deaths: Deaths = ()
     deliveries: int = 0
-    """How often the message came back after a delivery."""
+    """How often the message was requeued after a delivery."""
     expires: float | None = field(init=False)
     size: int = field(init=False)
 
@@ -137,7 +137,7 @@ class QueuedMessage:
 
 
 class EmbeddedDelivery:
-    """`ports.Delivery`. It belongs to its holder until one of them settles or loses it."""
+    """`ports.Delivery`. It belongs to its holder until it is settled or the holder loses it."""
 
     content_type = CONTENT_TYPE
 
@@ -194,7 +194,7 @@ class Holder:
     """The consumer has ended, but other consumers wait until its messages are settled."""
     unsettled: dict[int, EmbeddedDelivery] = field(default_factory=dict)
     returned: list[QueuedMessage] = field(default_factory=list)
-    """Messages that were requeued after the end. They return together, so that they keep their order."""
+    """Messages requeued after the consumer ended. They go back together, to keep their order."""
 
     @property
     def room(self) -> int:
@@ -207,7 +207,7 @@ class Holder:
         try:
             self.on_delivery(delivery)
         except Exception:
-            # A faulty consumer must not hold up others. Nobody knows whether it handled this message.
+            # A faulty consumer must not hold up others. It may or may not have handled this message.
             log.exception(
                 "the callback of a consumer of %s raised; the message stays unsettled",
                 entry.place.spec.name,
@@ -226,7 +226,7 @@ class Holder:
             self._leave()
 
     def lose(self) -> None:
-        """Return all unsettled messages. Their deliveries can no longer be settled."""
+        """Requeue all unsettled messages. Their deliveries can no longer be settled."""
         lost, self.unsettled = self.unsettled, {}
         for delivery in lost.values():
             delivery.holder = None
@@ -264,31 +264,31 @@ def read_offset(given: int | str | None) -> Offset:
 
 
 RATE_WINDOW = 5
-"""Rates are means over so many whole seconds."""
+"""The number of whole seconds over which rates are averaged."""
 
 
 class Hooks(Protocol):
-    """The broker, as its queues and logs know it."""
+    """The broker's interface for its queues and logs."""
 
     def now(self) -> float: ...
     def mesh_ms(self) -> int: ...
     def wake(self, place: "QueueOrLog") -> None:
-        """Look at this queue in the next turn of the loop: it may have something to deliver."""
+        """Service this queue in the next turn of the loop: it may have something to deliver."""
 
     def arm(self, place: "QueueOrLog", when: float) -> None:
-        """Look at this queue at `when`, in monotonic time. This replaces an earlier request."""
+        """Service this queue at `when`, in monotonic time. This replaces an earlier request."""
 
     def read(self, entry: QueuedMessage) -> bytes | None:
-        """The body of a message. None: it cannot be read now, and the log says why."""
+        """The body of a message. None if it cannot be read now; the reason is logged."""
 
     def given_out(self, entry: QueuedMessage) -> None:
-        """A message on the disk goes to a consumer."""
+        """Record that a stored message is being delivered."""
 
     def gone(self, entry: QueuedMessage) -> None:
         """The message was acknowledged, or deleted with its queue."""
 
     def dead(self, entry: QueuedMessage, reason: str) -> None:
-        """The queue gives the message up, for one of the reasons in `x-death`."""
+        """Dead-letter the message, for one of the reasons in `x-death`."""
 
 
 class QueueOrLog(ABC):
@@ -301,9 +301,9 @@ class QueueOrLog(ABC):
         self.spec = spec
         self.closed = False
         self.due = False
-        """The next turn of the loop will look at this queue."""
+        """The next turn of the loop will service this queue."""
         self.armed: float | None = None
-        """When the next message expires, and the broker looks at this queue."""
+        """When the broker will next check this queue for expired messages."""
         self.coming = 0
         """Messages that are still being written."""
         self.leaving = 0
@@ -319,7 +319,7 @@ class QueueOrLog(ABC):
 
     @property
     def unused(self) -> bool:
-        """The queue has no consumers and no messages, not even some on their way."""
+        """The queue has no consumers and no messages, counting those that are still arriving or leaving."""
         figures = self.figures
         return not (self.coming or self.leaving or figures.ready or figures.in_flight or figures.consumers)
 
@@ -351,7 +351,7 @@ class QueueOrLog(ABC):
 
     @abstractmethod
     def expire(self, now: float) -> None:
-        """Give up expired messages."""
+        """Dead-letter expired messages."""
 
     @abstractmethod
     def close(self) -> None:

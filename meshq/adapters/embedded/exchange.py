@@ -1,9 +1,8 @@
-"""The declared exchanges, bindings, queues and logs of the embedded broker, and their users. Messages are routed by
-AMQP's rules."""
+"""The declared exchanges, bindings, queues and logs of the embedded broker, and the clients that use them. Messages are
+routed by AMQP's rules."""
 
 import re
 from collections.abc import Callable, Sequence
-from collections.abc import Set as AbstractSet
 
 from meshq.adapters.embedded.delivery import Holder, QueueOrLog
 from meshq.adapters.embedded.file import MessageStore
@@ -11,36 +10,64 @@ from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology
 
 Client = object
 """The owner of a connection. Only its identity matters."""
+MAX_CACHED = 10_000
+"""Most cached routes. Some keys are used only once (replies, delays)."""
 
 
 class Places:
-    def __init__(self, make: Callable[[Queue], QueueOrLog], store: MessageStore | None) -> None:
-        """`make` creates a queue or a log. Durable things are written to the store."""
+    def __init__(self, make: Callable[[Queue], QueueOrLog]) -> None:
+        """`make` creates a queue or a log."""
         self._make = make
-        self._store = store
-        self.exchanges = Exchanges()
+        self._store: MessageStore | None = None
+        self._exchanges: dict[str, _Exchange] = {}
         self.queues: dict[str, QueueOrLog] = {}
         self._owners: dict[str, Client] = {}
         """The owner of each exclusive queue."""
         self._waiting: list[tuple[str, Holder, Client]] = []
         """Consumers whose queue does not exist yet, or belongs to another client."""
+        self._routes: dict[tuple[str, str], tuple[QueueOrLog, ...]] = {}
+        """(exchange, key) -> the last answer of `route`. Every change of a binding clears this cache."""
+
+    def takes(self, exchange: str) -> bool:
+        """Whether clients may publish to this exchange."""
+        found = self._exchanges.get(exchange)
+        return exchange == "" or (found is not None and not found.spec.internal)
 
     def route(self, exchange: str, key: str) -> Sequence[QueueOrLog]:
         """The queues and logs that get a message."""
         if exchange == "":  # AMQP's default exchange, where the key is the name of a queue
             return [self.queues[key]] if key in self.queues else []
-        return [self.queues[name] for name in self.exchanges.route(exchange, key)]
+        found = self._routes.get((exchange, key))
+        if found is None:
+            if len(self._routes) >= MAX_CACHED:
+                self._routes.clear()
+            found = self._routes[exchange, key] = tuple(
+                self.queues[name] for name in self._queues(exchange, key, set())
+            )
+        return found
+
+    def _queues(self, name: str, key: str, seen: set[str]) -> dict[str, None]:
+        exchange = self._exchanges.get(name)
+        if exchange is None or name in seen:
+            return {}
+        seen.add(name)
+        matching = exchange.matching(key)
+        if not matching:
+            return self._queues(exchange.alternate, key, seen)
+        queues: dict[str, None] = {}
+        for binding in matching:
+            if binding.to_exchange:
+                queues |= self._queues(binding.destination, key, seen)
+            else:
+                queues[binding.destination] = None
+        return queues
 
     def declare(self, topology: Topology, client: Client | None) -> dict[str, str]:
-        """Declare everything that does not exist. Returns name -> fault for each thing that exists with other
-        properties."""
+        """Declare everything that does not exist. Returns name -> fault for each declaration that failed."""
         faults: dict[str, str] = {}
         for exchange in topology.exchanges:
-            known = self.exchanges.has(exchange.name)
-            if fault := self.exchanges.declare(exchange):
+            if fault := self._declare_exchange(exchange):
                 faults[exchange.name] = fault
-            elif self._store is not None and not known:
-                self._store.put_exchange(exchange)
         for queue in topology.queues:
             if fault := self._declare_queue(queue, client):
                 faults[queue.name] = fault
@@ -49,15 +76,14 @@ class Places:
                 faults[missing] = (
                     f"{missing!r} does not exist, so {binding.source!r} is not bound to {binding.destination!r}"
                 )
-            elif self.exchanges.bind(binding) and self._store is not None and self._lasts(binding):
-                self._store.put_binding(binding)
+            else:
+                self._bind(binding)
         return faults
 
     def withdraw(self, unwanted: Topology, client: Client) -> None:
         """Delete the bindings, and the queues that are empty and unused. Exchanges stay."""
         for binding in unwanted.bindings:
-            if self.exchanges.unbind(binding) and self._store is not None and self._lasts(binding):
-                self._store.delete_binding(binding)
+            self._unbind(binding)
         for queue in unwanted.queues:
             place = self.usable(queue.name, client)
             if place is not None and place.unused:
@@ -67,20 +93,28 @@ class Places:
         """Delete a queue and its messages, and return their number. None: the queue has a consumer, or this client may
         not use it."""
         place = self.usable(name, client)
-        figures = None if place is None else place.figures
-        if place is None or figures is None or figures.consumers:
+        if place is None or (figures := place.figures).consumers:
             return None
         self._delete(place)
         return (figures.ready or 0) + (figures.in_flight or 0)
 
-    def restore(self, topology: Topology) -> None:
-        """Declare everything that an earlier process left."""
-        for exchange in topology.exchanges:
-            self.exchanges.declare(exchange)
-        for queue in topology.queues:
-            self.queues[queue.name] = self._make(queue)
-        for binding in topology.bindings:
-            self.exchanges.bind(binding)
+    def restore(self, store: MessageStore) -> None:
+        """Declare everything that an earlier process left in the store, and write later durable declarations there."""
+        self.declare(store.topology(), None)
+        self._store = store
+
+    def _declare_exchange(self, spec: ExchangeSpec) -> str:
+        existing = self._exchanges.get(spec.name)
+        if existing is None:
+            self._exchanges[spec.name] = _Exchange(spec)
+            if self._store is not None:
+                self._store.put_exchange(spec)
+        elif existing.spec != spec:
+            return (
+                f"exchange {spec.name!r} is {_describe(existing.spec)}, this needs {_describe(spec)}: "
+                "run the same version of meshq everywhere, or delete the exchange"
+            )
+        return ""
 
     def _declare_queue(self, spec: Queue, client: Client | None) -> str:
         existing = self.queues.get(spec.name)
@@ -100,10 +134,26 @@ class Places:
 
     def _missing(self, binding: Binding) -> str:
         """The end of the binding that does not exist; "" if both do."""
-        there = self.exchanges.has(binding.destination) if binding.to_exchange else binding.destination in self.queues
-        if not there:
+        if binding.destination not in (self._exchanges if binding.to_exchange else self.queues):
             return binding.destination
-        return "" if self.exchanges.has(binding.source) else binding.source
+        return "" if binding.source in self._exchanges else binding.source
+
+    def _bind(self, binding: Binding) -> None:
+        """Both ends of the binding must exist."""
+        exchange = self._exchanges[binding.source]
+        if binding not in exchange.bindings:
+            exchange.add(binding)
+            self._routes.clear()
+            if self._store is not None and self._lasts(binding):
+                self._store.put_binding(binding)
+
+    def _unbind(self, binding: Binding) -> None:
+        exchange = self._exchanges.get(binding.source)
+        if exchange is not None and binding in exchange.bindings:
+            exchange.remove(binding)
+            self._routes.clear()
+            if self._store is not None and self._lasts(binding):
+                self._store.delete_binding(binding)
 
     def _lasts(self, binding: Binding) -> bool:
         place = self.queues.get(binding.destination)
@@ -113,16 +163,16 @@ class Places:
         """Delete a queue that has no consumers."""
         name = place.spec.name
         place.close()
+        for exchange in self._exchanges.values():
+            for binding in [b for b in exchange.bindings if b.destination == name and not b.to_exchange]:
+                self._unbind(binding)
         del self.queues[name]
         self._owners.pop(name, None)
-        bindings = self.exchanges.unbind_queue(name)
         if self._store is not None and place.lasting:
             self._store.delete_queue(name)
-            for binding in bindings:
-                self._store.delete_binding(binding)
 
     def let_go(self, client: Client) -> None:
-        """The client is gone, and its consumers with it. Delete its exclusive queues."""
+        """Delete the exclusive queues of a client that is gone. Its consumers must have ended."""
         for name in [name for name, owner in self._owners.items() if owner is client]:
             self._delete(self.queues[name])
 
@@ -145,7 +195,7 @@ class Places:
 
 
 def _difference(existing: Queue, wanted: Queue) -> str:
-    """Names the difference between the queue that exists and the wanted one, and a remedy; "" if there is none."""
+    """How the existing queue differs from the wanted one, with a remedy; "" if they are the same."""
     there, here = dict(existing.arguments), dict(wanted.arguments)
     differing = [
         f"{name} is {there.get(name, 'unset')} and should be {here.get(name, 'unset')}"
@@ -164,90 +214,6 @@ def _difference(existing: Queue, wanted: Queue) -> str:
     )
 
 
-MAX_CACHED = 10_000
-"""Most routes that are remembered. Some keys are used only once (replies, delays)."""
-
-
-class Exchanges:
-    """Exchanges and their bindings. Queues are only names here."""
-
-    def __init__(self) -> None:
-        self._exchanges: dict[str, _Exchange] = {}
-        self._cache: dict[tuple[str, str], tuple[str, ...]] = {}
-
-    def declare(self, spec: ExchangeSpec) -> str:
-        """Create the exchange if it does not exist. Returns a fault if it exists with other properties, else ""."""
-        existing = self._exchanges.setdefault(spec.name, _Exchange(spec)).spec
-        if existing == spec:
-            return ""
-        return (
-            f"exchange {spec.name!r} is {_describe(existing)}, this needs {_describe(spec)}: "
-            "run the same version of meshq everywhere, or delete the exchange"
-        )
-
-    def takes(self, exchange: str) -> bool:
-        """Whether clients may publish to this exchange."""
-        found = self._exchanges.get(exchange)
-        return exchange == "" or (found is not None and not found.spec.internal)
-
-    def bind(self, binding: Binding) -> bool:
-        """Returns whether the binding is new. The exchange must exist."""
-        exchange = self._exchanges[binding.source]
-        if binding in exchange.bindings:
-            return False
-        exchange.add(binding)
-        self._cache.clear()
-        return True
-
-    def unbind(self, binding: Binding) -> bool:
-        """Returns whether the binding existed."""
-        exchange = self._exchanges.get(binding.source)
-        if exchange is None or binding not in exchange.bindings:
-            return False
-        exchange.remove({binding})
-        self._cache.clear()
-        return True
-
-    def has(self, exchange: str) -> bool:
-        return exchange in self._exchanges
-
-    def unbind_queue(self, queue: str) -> list[Binding]:
-        """Remove all bindings to `queue`, and return them."""
-        gone = []
-        for exchange in self._exchanges.values():
-            mine = [b for b in exchange.bindings if b.destination == queue and not b.to_exchange]
-            exchange.remove(set(mine))
-            gone += mine
-        self._cache.clear()
-        return gone
-
-    def route(self, exchange: str, key: str) -> tuple[str, ...]:
-        """The names of the queues that a message goes to."""
-        found = self._cache.get((exchange, key))
-        if found is None:
-            found = tuple(self._queues(exchange, key, set()))
-            if len(self._cache) >= MAX_CACHED:
-                self._cache.clear()
-            self._cache[exchange, key] = found
-        return found
-
-    def _queues(self, name: str, key: str, seen: set[str]) -> dict[str, None]:
-        exchange = self._exchanges.get(name)
-        if exchange is None or name in seen:
-            return {}
-        seen.add(name)
-        matching = exchange.matching(key)
-        if not matching:
-            return self._queues(exchange.alternate, key, seen)
-        queues: dict[str, None] = {}
-        for binding in matching:
-            if binding.to_exchange:
-                queues |= self._queues(binding.destination, key, seen)
-            else:
-                queues[binding.destination] = None
-        return queues
-
-
 class _Exchange:
     def __init__(self, spec: ExchangeSpec) -> None:
         self.spec = spec
@@ -263,12 +229,11 @@ class _Exchange:
         else:
             self._exact.setdefault("" if self.spec.kind == "fanout" else binding.key, []).append(binding)
 
-    def remove(self, gone: AbstractSet[Binding]) -> None:
-        if gone:
-            kept = [b for b in self.bindings if b not in gone]
-            self.bindings, self._exact, self._patterns = {}, {}, []
-            for binding in kept:
-                self.add(binding)
+    def remove(self, gone: Binding) -> None:
+        kept = [binding for binding in self.bindings if binding != gone]
+        self.bindings, self._exact, self._patterns = {}, {}, []
+        for binding in kept:
+            self.add(binding)
 
     def matching(self, key: str) -> list[Binding]:
         if self.spec.kind == "fanout":
@@ -281,7 +246,7 @@ _WILD = {"*": r"[^.]*\.", "#": r"(?:[^.]*\.)*"}
 
 
 def topic_pattern(key: str) -> re.Pattern[str]:
-    """A pattern for the keys of a topic binding, which must have a dot after each word. `*` stands for one word, `#`
+    """The pattern of a topic binding. A routing key is matched with a dot appended to it. `*` stands for one word, `#`
     for any number of words, even none."""
     return re.compile("".join(_WILD.get(word, re.escape(word) + r"\.") for word in key.split(".") if key))
 

@@ -5,7 +5,6 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from random import Random
-from types import MappingProxyType
 
 from meshq.core.instances import (
     FORGET_AFTER_MS,
@@ -27,7 +26,6 @@ from meshq.core.reports import Report, Reported
 
 NEVER = 2**63
 """A time that never comes, in Unix milliseconds."""
-NONE: Mapping[str, "Lease"] = MappingProxyType({})
 
 
 @dataclass(slots=True)
@@ -35,7 +33,7 @@ class Lease:
     """One registered instance."""
 
     record: Instance
-    """`state` is the one that the instance itself reports."""
+    """`record.state` is the state that the instance itself reports."""
     ttl_ms: int
     deadline_ms: int
     seen: State
@@ -74,7 +72,7 @@ class Lease:
 
     @property
     def lost_ms(self) -> int:
-        """From this time on the instance is given up, unless something holds that up."""
+        """The earliest time at which the instance can be given up."""
         return self.deadline_ms + self.ttl_ms
 
     def given_up_at(self, held: bool, quiet_ms: int) -> int:
@@ -93,21 +91,21 @@ class Lease:
 
 
 class Leases:
-    """All instances. Call `settle` with the present time before any read."""
+    """All instances. Call `settle` with the current time before any read."""
 
     def __init__(self, ttl_ms: int, chance: Random) -> None:
-        """`ttl_ms` is for instances that give none. If many instances are to be given up, `chance` draws the first
-        ones."""
+        """`ttl_ms` is the default for instances that set none. If too many instances are due to be given up, `chance`
+        picks which go first."""
         self._ttl_ms = ttl_ms
         self._chance = chance
         self._services: dict[str, dict[str, Lease]] = {}
         self._paused: dict[tuple[str, str], tuple[Pause, int]] = {}
         """(service, id) of an instance that is gone -> the operator's pause, and when it is forgotten."""
         self._recent: deque[tuple[int, int]] = deque()
-        """(time, number) of the instances that were given up in the last second."""
+        """(time, count) for each group of instances given up in the last second."""
         self._any_expired = False
         self._held = False
-        """So many leases ran out that no instance is given up."""
+        """Too many leases have expired, so no instance is given up."""
         self._quiet_ms = 0
         """An instance came back, so none is given up before this time."""
         self.due_ms = NEVER
@@ -115,7 +113,7 @@ class Leases:
         self.holding = False
 
     def of(self, service: str) -> Mapping[str, Lease]:
-        return self._services.get(service, NONE)
+        return self._services.get(service, {})
 
     def get(self, service: str, instance: str) -> Lease | None:
         return self.of(service).get(instance)
@@ -145,20 +143,17 @@ class Leases:
             if lease.report is not None
         ]
 
-    def remove(self, service: str, instance: str, now_ms: int) -> None:
-        self._take_out(self._services[service][instance].record, now_ms)
-        self._resettle()
-
-    def remembered_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
-        """The operator's pause of an instance that is gone. It is then forgotten."""
-        pause, until = self._paused.pop((service, instance), (None, 0))
-        return pause if now_ms < until else None
-
-    def _take_out(self, record: Instance, now_ms: int) -> None:
+    def remove(self, record: Instance, now_ms: int) -> None:
         del self._services[record.service][record.id]
         if record.commands.pause is not None:
             self._paused = {key: kept for key, kept in self._paused.items() if now_ms < kept[1]}
             self._paused[record.service, record.id] = record.commands.pause, now_ms + PAUSE_KEPT_MS
+        self._resettle()
+
+    def remembered_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
+        """Return and forget the operator's pause of an instance that is gone."""
+        pause, until = self._paused.pop((service, instance), (None, 0))
+        return pause if now_ms < until else None
 
     def forget_service(self, service: str) -> None:
         self._services.pop(service, None)
@@ -171,7 +166,7 @@ class Leases:
         self._resettle()
 
     def settle(self, now_ms: int) -> set[str]:
-        """Apply the present time. Returns the services that changed for readers."""
+        """Apply the changes that are due by `now_ms`. Returns the services that changed for readers."""
         if now_ms < self.due_ms:
             return set()
         changed = self._forget(now_ms)
@@ -189,8 +184,7 @@ class Leases:
         return (lease for leases in self._services.values() for lease in leases.values())
 
     def _resettle(self) -> None:
-        """While leases have run out, every registration and every end may decide whether their instances are given
-        up."""
+        """While any lease is expired, each registration or removal may change whether its instance is given up."""
         if self._any_expired:
             self.due_ms = 0
 
@@ -199,7 +193,7 @@ class Leases:
             lease.record for lease in self if lease.gone_ms is not None and now_ms >= lease.gone_ms + FORGET_AFTER_MS
         ]
         for record in over:
-            self._take_out(record, now_ms)
+            self.remove(record, now_ms)
         return {record.service for record in over}
 
     def _give_up(self, now_ms: int) -> None:

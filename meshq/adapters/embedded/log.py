@@ -1,5 +1,5 @@
-"""A log of the embedded broker, like a stream of RabbitMQ. Records stay after they were read. Every reader has its own
-place in the log, and a limit of unsettled records. Old records are deleted by age and size, a segment at a time.
+"""A log of the embedded broker, like a RabbitMQ stream. Records stay after they are read. Every reader has its own
+offset, and a limit of unsettled records. Old records are deleted by age and size, a segment at a time.
 
 A requeued record counts as settled, because it stays in the log anyway."""
 
@@ -14,7 +14,7 @@ from meshq.core.topology import Queue
 from meshq.ports import Publication, QueueStats
 
 SEGMENT_BYTES = 1024 * 1024
-"""A new segment begins after so many bytes. In a small log an eighth of the log's size is enough."""
+"""Bytes after which a new segment starts. A small log uses an eighth of its size limit instead."""
 READ_AT_ONCE = 64
 """Most records in one read."""
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "D": 86_400, "M": 30 * 86_400, "Y": 365 * 86_400}
@@ -32,7 +32,7 @@ class Records(Protocol):
     """The storage of one log."""
 
     def add(self, record: LoggedMessage) -> None:
-        """The record can be read from now on. Durable records are already on the disk."""
+        """Make the record readable. Durable records are already on the disk."""
 
     def read(self, start: int, most: int) -> list[LoggedMessage]:
         """At most `most` records from the number `start` on, fewer if they are large."""
@@ -74,7 +74,7 @@ class EmbeddedLog(QueueOrLog):
         self._numbered = 0
 
     def next_number(self) -> int:
-        """The number for a record that is still being written. If that fails, nobody gets the number."""
+        """The number for a record that is still being written. If the write fails, the number stays unused."""
         number, self._numbered = self._numbered, self._numbered + 1
         return number
 
@@ -160,7 +160,7 @@ class EmbeddedLog(QueueOrLog):
             return False
         records = self._records.read(start, min(most, holder.room, READ_AT_ONCE))
         for number, _, publication, user in records:
-            if holder not in self._readers:  # the reader ended when it got the record before
+            if holder not in self._readers:  # the reader ended while handling the previous record
                 return False
             self._readers[holder] = number + 1
             holder.take(QueuedMessage(number, self, publication, user, now), publication.body)
@@ -220,5 +220,5 @@ class MemoryRecords:
         del self._records[: self._at(start)]
 
     def _at(self, number: int) -> int:
-        """No number between two records is missing."""
+        """The index of a record. Numbers in memory have no gaps."""
         return max(0, number - self._records[0].number) if self._records else 0

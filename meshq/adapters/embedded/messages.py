@@ -1,19 +1,18 @@
-"""The messages of the embedded broker: it accepts them within limits, writes durable ones to the disk, moves dead
-letters, and forgets finished messages.
+"""Accepts the embedded broker's messages within its limits, writes durable ones to disk, moves dead letters, and drops
+finished messages.
 
 A message enters its queues after one transaction has written it for all of them. A dead letter stays in its queue until
-one transaction has moved it, so it is never in two queues or in none. If no queue takes a dead letter, it waits for a
-declaration that changes this."""
+one transaction has moved it, so it is never in two queues or in none. If no queue takes a dead letter, it waits until
+such a queue is declared."""
 
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from meshq.adapters.embedded import delivery
 from meshq.adapters.embedded.delivery import EXPIRED, OVERHEAD, Death, Deaths, DiskBody, QueuedMessage, QueueOrLog, died
 from meshq.adapters.embedded.exchange import Places
-from meshq.adapters.embedded.file import MessageStore, StoredMessage, StoredState, WriteBatch
-from meshq.adapters.embedded.log import EmbeddedLog, LoggedMessage
+from meshq.adapters.embedded.file import ADD_BODY, MessageStore, Statement, insertions
+from meshq.adapters.embedded.log import EmbeddedLog
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.turns import Turns
 from meshq.ports import Clock, Publication, Published
@@ -22,17 +21,17 @@ from meshq.tasks import nothing
 log = logging.getLogger(__name__)
 
 MAX_MESSAGES = 200_000
-"""In all queues of a hub. A message in three queues counts three times."""
+"""The limit over all queues of a hub. A message in three queues counts three times."""
 MAX_BYTES = 256 * 1024 * 1024
-"""In all queues. Each message counts as its body and 512 bytes. Logs do not count."""
+"""The limit over all queues. Each message counts as its body and 512 bytes. Logs do not count."""
 MAX_MESSAGE = 16 * 1024 * 1024
 """RabbitMQ's default since 4.0."""
 KEPT_BYTES = 32 * 1024 * 1024
-"""Bodies on the disk also stay in memory, up to so many bytes. Others are read when they are delivered."""
+"""Stored bodies also stay in memory, up to this many bytes in total. The others are read from disk on delivery."""
 
 
 class Messages:
-    """The class is also `Hooks` for queues and logs. `on_room` is called when there is room again."""
+    """Also implements `Hooks` for queues and logs. `on_room` is called when there is room again."""
 
     def __init__(
         self,
@@ -55,7 +54,7 @@ class Messages:
         self._store = store
         self._on_room = on_room
         self._refused = False
-        """A message was refused, and there was no room since."""
+        """A message was refused, and no room has been freed since."""
         self.largest = max_message
         self._max_messages = max_messages
         self._max_bytes = max_bytes
@@ -67,42 +66,40 @@ class Messages:
         self._stuck: list[tuple[QueuedMessage, str]] = []
         """Dead letters that no queue takes, with their reasons."""
 
-    def send(self, publication: Publication, user: str) -> bool | None:
-        """True: queued. False: no room, too large, or no such exchange. None: no queue takes the message."""
-        if len(publication.body) > self.largest or not self._places.exchanges.takes(publication.exchange):
-            return False
-        places = self._places.route(publication.exchange, publication.key)
-        if not places:
-            return None
-        if not self._room(len(places), publication):
-            return False
+    def send(self, publication: Publication, user: str) -> Published:
+        """Queue a message that need not be durable."""
+        places = self._admit(publication)
+        if isinstance(places, Published):
+            return places
         now = self.now()
         if any(place.is_log for place in places):
             self._take(self._entries(places, publication, user, now, None), [], nothing)
-            return True
+            return Published.CONFIRMED
         for place in places:
             entry = QueuedMessage(self._next_seq(), place, publication, user, now)
             self._count(entry)
             place.put(entry, now)
-        return True
+        return Published.CONFIRMED
 
     def publish(self, publication: Publication, user: str, done: Callable[[Published], None]) -> None:
-        if len(publication.body) > self.largest:
-            done(Published.TOO_LARGE)
-            return
-        if not self._places.exchanges.takes(publication.exchange):
-            done(Published.REFUSED)
-            return
-        places = self._places.route(publication.exchange, publication.key)
-        if not places:
-            done(Published.UNROUTABLE)
-            return
-        if not self._room(len(places), publication):
-            done(Published.FULL)
+        places = self._admit(publication)
+        if isinstance(places, Published):
+            done(places)
             return
         body = self._new_body(places, publication)
-        bodies = [] if body is None else [(body.number, publication.body)]
+        bodies: list[Statement] = [] if body is None else [(ADD_BODY, (body.number, publication.body))]
         self._take(self._entries(places, publication, user, self.now(), body), bodies, done)
+
+    def _admit(self, publication: Publication) -> Sequence[QueueOrLog] | Published:
+        """The queues and logs that get the message, or the reason why none does."""
+        if len(publication.body) > self.largest:
+            return Published.TOO_LARGE
+        if not self._places.takes(publication.exchange):
+            return Published.REFUSED
+        places = self._places.route(publication.exchange, publication.key)
+        if not places:
+            return Published.UNROUTABLE
+        return places if self._room(len(places), publication) else Published.FULL
 
     def _room(self, copies: int, publication: Publication) -> bool:
         size = copies * (OVERHEAD + len(publication.body))
@@ -151,29 +148,11 @@ class Messages:
         self._seq += 1
         return self._seq
 
-    def _take(
-        self, entries: list[QueuedMessage], bodies: list[tuple[int, bytes]], done: Callable[[Published], None]
-    ) -> None:
-        if self._store is None or not (added := self._rows(entries, bodies)):
+    def _take(self, entries: list[QueuedMessage], bodies: list[Statement], done: Callable[[Published], None]) -> None:
+        if self._store is None or not (added := bodies + insertions(entries, self.now(), self.mesh_ms())):
             self._arrived(entries, done, True)
         else:
             self._store.append(added, partial(self._arrived, entries, done))
-
-    def _rows(self, entries: list[QueuedMessage], bodies: list[tuple[int, bytes]]) -> WriteBatch:
-        """The rows that must go to the disk."""
-        rows = WriteBatch(bodies)
-        now, now_ms = self.now(), self.mesh_ms()
-        for entry in entries if self._store is not None else ():
-            name, publication = entry.place.spec.name, entry.publication
-            if entry.on_disk is not None:
-                arrived_ms = now_ms - round((now - entry.arrived) * 1000)
-                deaths = delivery.pack_deaths(entry.deaths)
-                rows.messages.append(
-                    StoredMessage(entry.seq, name, entry.user, arrived_ms, deaths, entry.on_disk.number, publication)
-                )
-            elif entry.place.is_log:
-                rows.records.append((name, LoggedMessage(entry.seq, now_ms, publication, entry.user)))
-        return rows
 
     def _arrived(self, entries: list[QueuedMessage], done: Callable[[Published], None], written: bool) -> None:
         now = self.now()
@@ -213,13 +192,12 @@ class Messages:
     def _move(self, entry: QueuedMessage, reason: str, moved: Publication, places: Sequence[QueueOrLog]) -> None:
         source, was, body = entry.place, entry.publication, entry.on_disk
         death = Death(source.spec.name, reason, was.exchange, was.key, self.mesh_ms(), was.expiration_ms)
-        # The next wait begins at the end of this one, not when the timer fired. So a chain of waits lasts as long as
-        # its sum.
+        # The next wait starts when this one was due, not when the timer fired, so a chain of waits does not drift.
         since = entry.expires if reason == EXPIRED and entry.expires is not None else self.now()
         entries = self._entries(places, moved, entry.user, since, body, died(entry.deaths, death))
         source.leaving += 1
         done = partial(self._moved, entry, entries)
-        added = self._rows(entries, [])
+        added = [] if self._store is None else insertions(entries, self.now(), self.mesh_ms())
         if self._store is not None and (added or body is not None):
             self._store.move(added, None if body is None else entry.seq, self._released(body), done)
         else:
@@ -231,7 +209,7 @@ class Messages:
         self._arrived(entries, nothing, True)
 
     def try_stuck(self) -> None:
-        """A declaration may have made a queue for dead letters that had none."""
+        """Retry the stuck dead letters: a declaration may have created a queue for them."""
         stuck, self._stuck = self._stuck, []
         for entry, reason in stuck:
             entry.place.leaving -= 1
@@ -265,7 +243,7 @@ class Messages:
             self._on_room()
 
     def _released(self, body: DiskBody | None) -> int | None:
-        """One message less has this body. Returns its number if no message has it any more."""
+        """Drop one reference to the body. Returns its number if that was the last one."""
         if body is None:
             return None
         body.references -= 1
@@ -274,18 +252,10 @@ class Messages:
         self._kept -= body.size if body.kept else 0
         return body.number
 
-    def restore(self, stored: StoredState) -> None:
+    def restore(self, store: MessageStore) -> None:
         """Take over all confirmed, unacknowledged messages of an earlier process, in order."""
-        now, now_ms = self.now(), self.mesh_ms()
-        bodies = {number: DiskBody(number, size, kept=False) for number, size in stored.bodies.items()}
-        self._seq = stored.messages[-1].seq if stored.messages else 0  # a restored dead letter may need a new number
-        for row in stored.messages:
-            place, body = self._places.queues.get(row.queue), bodies[row.body]
-            if isinstance(place, EmbeddedQueue):
-                arrived = now - max(0, now_ms - row.arrived_ms) / 1000
-                deaths = delivery.unpack_deaths(row.deaths)
-                entry = QueuedMessage(row.seq, place, row.publication, row.user, arrived, body, deaths)
-                entry.deliveries = stored.delivered.get(row.seq, 0)
-                body.references += 1
-                self._count(entry)
-                place.take_back(entry)
+        self._seq = store.last_seq()  # a restored dead letter may need a new number
+        queues = {name: place for name, place in self._places.queues.items() if isinstance(place, EmbeddedQueue)}
+        for entry in store.messages(queues, self.now(), self.mesh_ms()):
+            self._count(entry)
+            queues[entry.place.spec.name].take_back(entry)

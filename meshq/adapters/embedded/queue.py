@@ -19,14 +19,14 @@ from meshq.core.topology import Queue
 from meshq.ports import QueueStats
 
 NO_PRIORITY = 4
-"""RabbitMQ's quorum queues treat a message without a priority in the same way."""
+"""The priority of a message that sets none, as in RabbitMQ's quorum queues."""
 
 
 class EmbeddedQueue(QueueOrLog):
-    """Messages in the order of priority, then of arrival. A returned message gets its old place back.
+    """Messages in the order of priority, then of arrival. A requeued message gets its old position back.
 
-    As in RabbitMQ, only the first message can expire; others wait for their turn. If the queue itself limits the time,
-    messages keep the order of arrival without priorities, so none waits for another."""
+    As in RabbitMQ, only the first message can expire; others wait for their turn. A queue with a TTL of its own ignores
+    priorities, so its messages expire in order of arrival."""
 
     def __init__(self, spec: Queue, hooks: Hooks, now: float) -> None:
         super().__init__(spec, hooks, now)
@@ -41,7 +41,7 @@ class EmbeddedQueue(QueueOrLog):
         self._out: dict[int, QueuedMessage] = {}
         self._holders: deque[Holder] = deque()
         self._left = 0
-        """Messages that were acknowledged or given up in this process."""
+        """The number of messages acknowledged or dead-lettered in this process."""
 
     def put(self, entry: QueuedMessage, now: float) -> None:
         self._arrivals.count(now)
@@ -62,14 +62,16 @@ class EmbeddedQueue(QueueOrLog):
             self._wake()
 
     def take_back(self, entry: QueuedMessage) -> None:
-        """Also for a message of an earlier process, with its `deliveries`."""
+        """Queue a requeued or restored message, or dead-letter it if it is over the delivery limit."""
         if self._limit is not None and entry.deliveries > self._limit:
             self._drop(entry, DELIVERY_LIMIT)
         else:
             self._push(entry)
 
     def expire(self, now: float) -> None:
-        self._give_up(now)
+        ready = self._ready
+        while ready and (expires := ready[0][2].expires) is not None and expires <= now:
+            self._drop(heapq.heappop(ready)[2], EXPIRED)
         self._arm()
 
     def close(self) -> None:
@@ -126,11 +128,10 @@ class EmbeddedQueue(QueueOrLog):
 
     def peek(self, holder: Holder, most: int, now: float) -> None:
         """Give the holder the first `most` messages. It is not a consumer, and gets no others."""
-        self._give_up(now)
+        self.expire(now)
         while most > 0 and self._ready and self._give(holder):
             most -= 1
-            self._give_up(now)
-        self._arm()
+            self.expire(now)
 
     def _give(self, holder: Holder) -> bool:
         """Give the first message to the holder. Returns false if the message cannot be read now."""
@@ -164,18 +165,13 @@ class EmbeddedQueue(QueueOrLog):
         self._arm()
         self._wake()
 
-    def _give_up(self, now: float) -> None:
-        """Give up expired messages at the head."""
-        ready = self._ready
-        while ready and (expires := ready[0][2].expires) is not None and expires <= now:
-            self._drop(heapq.heappop(ready)[2], EXPIRED)
-
     def _drop(self, entry: QueuedMessage, reason: str) -> None:
         self._left += 1
         self._hooks.dead(entry, reason)
 
     def _arm(self) -> None:
-        """Ask for a look when the first message expires. An earlier look does no harm, so an earlier request stays."""
+        """Ask to be serviced when the first message expires. Being serviced early does no harm, so an earlier request
+        stays."""
         expires = self._ready[0][2].expires if self._ready else None
         if expires is not None and (self.armed is None or expires < self.armed):
             self._hooks.arm(self, expires)

@@ -1,8 +1,8 @@
 """The registry inside this process, for `meshq dev` and for tests. It behaves like the registry on Redis.
 
-A file keeps versions without an instance, route policies and subscriptions through restarts: `{"majors": {service:
-{major: version}}, "policies": {service: policy}, "policyMs": {service: time of the policy}, "subscriptions": {service:
-[subscription]}}`. Instances are not kept, because they register again."""
+A file keeps major versions (even those without an instance), route policies and subscriptions across restarts:
+`{"majors": {service: {major: version}}, "policies": {service: policy}, "policyMs": {service: time of the policy},
+"subscriptions": {service: [subscription]}}`. Instances are not kept, because they register again."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.adapters.embedded.leases import NEVER, Lease, Leases
 from meshq.core.continued import Lost
@@ -36,7 +36,7 @@ from meshq.core.names import Version, check_service, parse_major, parse_topic, p
 from meshq.core.policy import Policy
 from meshq.core.policy_parsing import parse_policy, policy_as_json
 from meshq.core.reports import Report, Reported
-from meshq.ports import Clock, Fenced
+from meshq.ports import ANNOUNCEMENTS_KEPT, Announced, Clock, Fenced
 from meshq.tasks import happens
 
 log = logging.getLogger(__name__)
@@ -44,16 +44,25 @@ KEPT_MS = 24 * 3_600_000
 """Callers are forgotten after a day, so a version without calls for a day can be retired."""
 
 
+class _Announcement(NamedTuple):
+    position: int
+    words: tuple[str, ...]
+
+
 class EmbeddedRegistry:
-    """`ports.Registry` for all clients in this process. `path` is its file. `chance` draws the instances that are given
-    up first, and the names of epochs."""
+    """`ports.Registry` for all clients in this process. `path` is its file. `chance` picks the instances that are given
+    up first, and generates the id of the epoch."""
 
     def __init__(
         self, clock: Clock, path: Path | None = None, *, ttl_ms: int = TTL_MS, chance: Random | None = None
     ) -> None:
         self._clock = clock
-        self._ttl_ms = ttl_ms
-        self._chance = chance or Random()
+        chance = chance or Random()
+        self._epoch = f"{chance.getrandbits(64):016x}"
+        self._leases = Leases(ttl_ms, chance)
+        self._callers: dict[str, dict[tuple[int, str], int]] = {}
+        self._current: dict[str, Current] = {}
+        self._copied: dict[tuple[str, str], Reported] = {}
         self._majors: dict[str, dict[int, Version]] = {}
         """Each service that has a major version, or had an instance."""
         self._policies: dict[str, Policy] = {}
@@ -66,25 +75,12 @@ class EmbeddedRegistry:
         self._revision = clock.mesh_ms() if self._majors or self._policies else 0
         self._generation = 0
         self._changed = asyncio.Event()
-        """Set and replaced at each change."""
-        self._wakes = Announcements()
-        self._answers = Announcements()
-        self._permits = Announcements()
-        self._begin()
-
-    async def open(self) -> None:
-        """There is nothing to open."""
+        """Set and replaced at each change and each announcement."""
+        self._announced = {kind: deque[_Announcement](maxlen=kept) for kind, kept in ANNOUNCEMENTS_KEPT.items()}
+        self._announcements = 0
 
     async def close(self) -> None:
         """There is nothing to close."""
-
-    def _begin(self) -> None:
-        """Begin without instances."""
-        self._leases = Leases(self._ttl_ms, self._chance)
-        self._callers: dict[str, dict[tuple[int, str], int]] = {}
-        self._current: dict[str, Current] = {}
-        self._copied: dict[tuple[str, str], Reported] = {}
-        self._epoch = f"{self._chance.getrandbits(64):016x}"
 
     async def register(self, instance: Instance) -> int:
         now = self._now()
@@ -119,11 +115,9 @@ class EmbeddedRegistry:
             self._change(lease, replace(lease.record, metadata=MappingProxyType(dict(metadata))))
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
-        lease = self._lease(service, instance, generation)
-        if lease is None:
-            return
-        self._leases.remove(service, instance, self._now())
-        self._note_change(service)
+        if (lease := self._lease(service, instance, generation)) is not None:
+            self._leases.remove(lease.record, self._now())
+            self._note_change(service)
 
     async def pause(self, service: str, instance: str, reason: str, for_ms: int | None, generation: int | None) -> bool:
         until = None if for_ms is None else self._now() + for_ms
@@ -154,11 +148,12 @@ class EmbeddedRegistry:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while self._now() and self._revision == revision:
-                    await self._wait()
+                    due = self._leases.due_ms
+                    await happens(self._changed, None if due == NEVER else max(1, due - self._clock.mesh_ms()) / 1000)
         return self._revision
 
     def tick(self) -> None:
-        """Read the clock again, for tests that advance it while others wait in `changed`."""
+        """Wake the callers of `changed` and `announced`. Tests call this after they advance the clock."""
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -234,49 +229,28 @@ class EmbeddedRegistry:
         if copied is not None:
             self._copied[service, queue] = Reported(service, f":{queue}", self._now(), Report(copied=copied))
 
-    async def wake(self, topics: Sequence[str]) -> None:
-        self._wakes.add(topics)
-
-    async def woken(self, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        return await self._wakes.after(after, timeout)
-
-    async def tell_answers(self, answers: str) -> None:
-        self._answers.add([answers])
-
-    async def answers(self, after: str, timeout: float) -> tuple[str, str]:
-        at, told = await self._answers.after(after or "0", timeout)
-        return at, told[-1] if told else ""
-
-    async def permit(self, words: Sequence[str]) -> None:
-        self._permits.add(words)
-
-    async def permits(self) -> Sequence[str]:
-        return (await self._permits.after("0", 0))[1]
-
-    def clear(self) -> None:
-        """Lose everything, like a Redis without persistence that restarts."""
-        self._majors.clear()
-        self._policies.clear()
-        self._policy_ms.clear()
-        self._subscriptions.clear()
-        self._revision = 0
-        self._begin()
+    async def announce(self, kind: Announced, words: Sequence[str]) -> None:
+        self._announcements += 1
+        self._announced[kind].append(_Announcement(self._announcements, tuple(words)))
         self.tick()
 
+    async def announced(self, kind: Announced, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        kept, seen = self._announced[kind], int(after) if after else self._announcements
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while not kept or kept[-1].position <= seen:
+                    await self._changed.wait()
+        words = dict.fromkeys(word for each in kept if each.position > seen for word in each.words)
+        return str(self._announcements), tuple(words)
+
     def _now(self) -> int:
-        """Mesh time. Changes that came with time are applied first."""
+        """Apply the changes that are due, and return mesh time."""
         now = self._clock.mesh_ms()
         held = self._leases.holding
         changed = self._leases.settle(now)
         if changed or held is not self._leases.holding:
             self._note_change(*changed)
         return now
-
-    async def _wait(self) -> None:
-        """Wait for the next change."""
-        due = self._leases.due_ms
-        seconds = None if due == NEVER else max(1, due - self._clock.mesh_ms()) / 1000
-        await happens(self._changed, seconds)
 
     def _lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
         """None for an unknown instance. Operators have no generation. Raises Fenced."""
@@ -287,7 +261,6 @@ class EmbeddedRegistry:
         return lease
 
     def _change(self, lease: Lease, record: Instance) -> None:
-        """Replace the instance's record."""
         if record != lease.record:
             lease.record = record
             self._leases.touch(lease, self._now())
@@ -305,7 +278,7 @@ class EmbeddedRegistry:
         return True
 
     def _ordered_pause(self, instance: Instance, now_ms: int) -> Pause | None:
-        """The operator's pause of an instance that registers."""
+        """The operator's pause that applies to a registering instance."""
         known = self._leases.get(instance.service, instance.id)
         if known is not None:
             return known.record.commands.pause
@@ -327,7 +300,7 @@ class EmbeddedRegistry:
             ready = [lease.record for lease in self._leases.of(name).values() if lease.seen is State.READY]
             for major in majors:
                 majors[major] = lowest_ready(ready, major) or majors[major]
-        # Like in Redis, the revision is a time, so no revision from before a restart comes again.
+        # As in Redis, the revision is a time, so revisions do not repeat after a restart.
         self._revision = max(self._revision + 1, self._clock.mesh_ms())
         self.tick()
         self._keep()
@@ -356,7 +329,7 @@ class EmbeddedRegistry:
         self._policy_ms, self._subscriptions = policy_ms, subscriptions
 
     def _keep(self) -> None:
-        """Write the file. A failure loses only its content."""
+        """Write the file. A failure is only logged: it costs the next start these data."""
         if self._path is None:
             return
         subscriptions = {name: [as_json(each) for each, _ in of.values()] for name, of in self._subscriptions.items()}
@@ -377,34 +350,3 @@ class EmbeddedRegistry:
             log.warning("versions and routes could not be saved for the next start: %s", error)
             return
         self._written = content
-
-
-KEPT = 1000
-
-
-class Announcements:
-    """See AnnouncementStream in adapters/redis/registry.py."""
-
-    def __init__(self) -> None:
-        self._kept: deque[Sequence[str]] = deque(maxlen=KEPT)
-        """The latest calls."""
-        self._count = 0
-        """The number of all calls so far."""
-        self._added = asyncio.Event()
-        """Set and replaced at each call."""
-
-    def add(self, words: Sequence[str]) -> None:
-        self._kept.append(tuple(words))
-        self._count += 1
-        self._added.set()
-        self._added = asyncio.Event()
-
-    async def after(self, last: str, timeout: float) -> tuple[str, Sequence[str]]:
-        """See `ports.Registry.woken`."""
-        seen = int(last) if last else self._count
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                while self._count == seen:
-                    await self._added.wait()
-        new = list(self._kept)[max(0, len(self._kept) - (self._count - seen)) :]
-        return str(self._count), tuple(dict.fromkeys(word for words in new for word in words))

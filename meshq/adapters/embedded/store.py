@@ -4,9 +4,9 @@ With a file the store outlives a restart, and entries that are kept for hours ta
 results, marks and offsets. Claims and leases stay in memory, because their owners are in this process too. Without a
 file, everything is in memory.
 
-If an operation promises something, it returns after the change is on the disk. Only marks of started calls and offsets
-are written later: otherwise every message would wait for them, and losing one does no more harm than a crash (a started
-call can be cancelled, copied events are copied again).
+An operation that makes a promise to its caller returns only after the change is on the disk. Only marks of started
+calls and offsets are written later: otherwise every message would wait for them, and losing one does no more harm than
+a crash (a started call can be cancelled, copied events are copied again).
 
 The SQLite file has keys with values and expiry times. If changes cannot be written, the callers that wait for them get
 the error, and the changes are tried again. Only unwritten changes are in memory; the event loop reads all others over a
@@ -16,8 +16,6 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
 from pathlib import Path
@@ -25,12 +23,11 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from meshq.adapters.embedded.file import DiskFile
-from meshq.adapters.lock import Unusable
-from meshq.adapters.sqlite import OnCommit, open_file, translated
+from meshq.adapters.embedded.file import DiskFile, Statement
+from meshq.adapters.sqlite import OnCommit
 from meshq.core.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, kept_result
 from meshq.ports import Clock, LastTry, Once, OnceState, RequestRecord, StoreAway
-from meshq.tasks import settle
+from meshq.tasks import nothing, settle
 
 log = logging.getLogger(__name__)
 _SCHEMA = """
@@ -40,97 +37,78 @@ CREATE INDEX IF NOT EXISTS key_until ON key (until_ms);
 _ALL = "SELECT name, value, until_ms FROM key"
 
 ENDED_AT_ONCE = 200
-"""Most expired keys in one step, so that the event loop does not stand still."""
+"""Most expired keys in one step, so that the event loop is not blocked."""
 ENDED_BYTES = 4 * 1024 * 1024
 """A step also ends when the values reach this size."""
 
 
-class StoredKey(NamedTuple):
-    name: str
-    value: bytes
+class _Entry(NamedTuple):
+    value: Any
     until_ms: int | None
     """Mesh time in Unix milliseconds; None: for ever."""
 
 
-@dataclass
-class _Changes:
-    keys: dict[str, StoredKey | None] = field(default_factory=dict)
-    """Name -> its new key; None: delete the key."""
-    waiting: list[OnCommit] = field(default_factory=list)
-
-    def __bool__(self) -> bool:
-        return bool(self.keys or self.waiting)
-
-    def kept(self, after: "_Changes") -> "_Changes":
-        return _Changes(self.keys | after.keys, [w for w in self.waiting if w.kept] + after.waiting)
-
-
-class KeyStore(DiskFile[_Changes]):
-    """The constructor opens the file (raises Unusable). Use the object from one event loop."""
+class KeyStore(DiskFile):
+    """The constructor opens the file (raises Unusable). Use the object from one event loop. An unreadable entry counts
+    as None."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, partial(open_file, tables=_SCHEMA), _Changes, self._commit)
-        self._unwritten: dict[str, StoredKey | None] = {}
+        super().__init__(path, _SCHEMA, nothing)
+        self._unwritten: dict[str, _Entry | None] = {}
         """Name -> a change that is not in the file yet; None: the key is deleted."""
 
-    def load(self, now_ms: int) -> Iterator[StoredKey]:
-        """The keys of an earlier process. Expired ones are deleted. Call this before any change."""
-        with translated(self._path):
+    def load(self, now_ms: int) -> Iterator[tuple[str, _Entry | None]]:
+        """The keys of an earlier process. Expired ones are deleted. Call this before any change. Raises Unusable."""
+        with self._translated():
             self._db.execute("DELETE FROM key WHERE until_ms <= ?", (now_ms,))
-            yield from map(StoredKey._make, self._reading.execute(_ALL))
+            yield from ((row[0], _read(*row)) for row in self._reading.execute(_ALL))
 
-    def get(self, name: str) -> StoredKey | None:
-        """The last value, even if it has expired. Raises Unusable."""
+    def get(self, name: str) -> _Entry | None:
+        """The last entry, even if it has expired. Raises StoreAway."""
         if name in self._unwritten:
             return self._unwritten[name]
-        with translated(self._path):
+        with self._translated(StoreAway):
             found = self._reading.execute(f"{_ALL} WHERE name = ?", (name,)).fetchall()
-        return StoredKey(*found[0]) if found else None
+        return _read(*found[0]) if found else None
 
-    def ended(self, now_ms: int) -> list[StoredKey]:
-        """Some expired keys; an empty list if there are no more. Raises Unusable."""
-        found: list[StoredKey] = []
+    def ended(self, now_ms: int) -> dict[str, _Entry | None]:
+        """Some expired keys; none if there are no more. Raises StoreAway."""
+        found = {}
         size = 0
-        with translated(self._path):
+        with self._translated(StoreAway):
             rows = self._reading.execute(f"{_ALL} WHERE until_ms <= ? ORDER BY until_ms", (now_ms,))
-            for key in map(StoredKey._make, rows):
-                if key.name not in self._unwritten:
-                    found.append(key)
-                    size += len(key.value)
+            for name, value, until_ms in rows:
+                if name not in self._unwritten:
+                    found[name] = _read(name, value, until_ms)
+                    size += len(value)
                 if len(found) >= ENDED_AT_ONCE or size > ENDED_BYTES:
                     break
-            rows.close()  # an unfinished read would keep SQLite from emptying its log
+            rows.close()  # an unfinished read would keep SQLite from resetting its WAL
         return found
 
-    def change(self, name: str, key: StoredKey | None) -> None:
+    def change(self, name: str, entry: _Entry | None) -> None:
         """None deletes the key."""
-        if not self._committer.started:
-            self._committer.start(asyncio.get_running_loop(), lambda error: None)
-        self._unwritten[name] = key
-        with self._committer as changes:
-            changes.keys[name] = key
-            changes.waiting.append(OnCommit(partial(self._on_written, name, key), kept=True))
+        statement: Statement = ("DELETE FROM key WHERE name = ?", (name,))
+        if entry is not None:
+            fields = entry.value if isinstance(entry.value, tuple) else (entry.value,)
+            statement = ("INSERT OR REPLACE INTO key VALUES (?, ?, ?)", (name, msgpack.packb(fields), entry.until_ms))
+        self._unwritten[name] = entry
+        with self._committer.start() as batch:
+            batch.retried.append(statement)
+            batch.waiting.append(OnCommit(partial(self._on_written, name, entry), kept=True))
 
-    def _on_written(self, name: str, key: StoredKey | None, _: bool) -> None:
-        if name in self._unwritten and self._unwritten[name] is key:
+    def _on_written(self, name: str, entry: _Entry | None, _: bool) -> None:
+        if name in self._unwritten and self._unwritten[name] is entry:
             del self._unwritten[name]
 
     async def sync(self) -> None:
-        """Return when all earlier changes are on the disk. Raises Unusable."""
+        """Return when all earlier changes are on the disk. Raises StoreAway."""
         if self._unwritten:
             written: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            with self._committer as changes:
-                changes.waiting.append(OnCommit(partial(settle, written), kept=False))
+            with self._committer as batch:
+                batch.waiting.append(OnCommit(partial(settle, written), kept=False))
             if not await written:
-                raise Unusable(f"{self._path} cannot be written ({self._committer.failing}): free some space there")
-
-    def _commit(self, changes: _Changes) -> None:
-        with self._db:
-            self._db.execute("BEGIN IMMEDIATE")
-            puts = [key for key in changes.keys.values() if key is not None]
-            self._db.executemany("INSERT OR REPLACE INTO key VALUES (?, ?, ?)", puts)
-            deletions = [(name,) for name, key in changes.keys.items() if key is None]
-            self._db.executemany("DELETE FROM key WHERE name = ?", deletions)
+                raise StoreAway(f"{self._path} cannot be written ({self._committer.failing}): free some space there")
 
 
 class _Known(NamedTuple):
@@ -153,7 +131,7 @@ class _Request(NamedTuple):
 V = TypeVar("V")
 
 LOOK_MS = 1000
-"""If nothing has expired, the file is not searched again for so long."""
+"""How long to wait before searching the file again, after a search that found nothing expired."""
 
 _KINDS: dict[str, type[Any]] = {
     "once": _Known,
@@ -165,13 +143,8 @@ _KINDS: dict[str, type[Any]] = {
     "lead": str,
     "offset": int,
 }
-"""The first word of a name -> the type of its value. `left` is what an attempt left for the next one with its key; `claim`
-says whether a durable call was cancelled before it started."""
-
-
-class _Entry(NamedTuple):
-    value: Any
-    until_ms: int | None
+"""The first word of a name -> the type of its value. `left` is an attempt's note for the next attempt with the same
+key; `claim` says whether a durable call was cancelled before it started."""
 
 
 class EmbeddedStore:
@@ -189,7 +162,7 @@ class EmbeddedStore:
         self._used: Counter[str] = Counter()
         """Service -> bytes of its answers and results."""
         self._tombstones = 0
-        """The number of durable calls that are known for longer than their result."""
+        """The number of durable calls whose record outlives their result."""
         self._file = None if path is None else KeyStore(path)
         if self._file is not None:
             self._restore(self._file)
@@ -198,7 +171,7 @@ class EmbeddedStore:
         """There is nothing to open."""
 
     async def close(self) -> None:
-        """Nothing happens, because others may use the store: `end` closes the file."""
+        """Does nothing, because other clients may still use the store. `end` closes the file."""
 
     async def end(self) -> None:
         """Write all changes and close the file."""
@@ -208,8 +181,7 @@ class EmbeddedStore:
     async def _synced(self) -> None:
         """Return when all changes are on the disk. Raises StoreAway."""
         if self._file is not None:
-            with _away():
-                await self._file.sync()
+            await self._file.sync()
 
     async def once(self, key: Key, owner: str, lease: float, lost_ms: int = 0) -> Once:
         name, known = self._find(key)
@@ -241,8 +213,8 @@ class EmbeddedStore:
                 self._put(_left(key), left, WINDOW, on_disk=True)
 
     def _find(self, key: Key) -> tuple[str, _Known | None]:
-        """The name and the entry of this key, if there is one. A key may be used for each call alone and for all calls
-        in the scope, so both names are looked up."""
+        """The name and the entry of this key, if there is one. A key may apply to a single call or to all calls in its
+        scope, so both names are looked up."""
         name = f"once:{key.service}:{key.scope}"
         own = f"{name}:{key.digest}"
         if known := self._get(own, _Known):
@@ -253,7 +225,7 @@ class EmbeddedStore:
     async def accepted(self, caller: str, called: str, ids: Sequence[str], keep: float) -> None:
         for ident in ids:
             name = f"req:{caller}:{ident}"
-            if self._get(name, _Request) is None:  # otherwise the result was quicker
+            if self._get(name, _Request) is None:  # otherwise the result arrived first
                 self._put(name, _Request(called), keep, on_disk=True)
         await self._synced()
 
@@ -346,17 +318,14 @@ class EmbeddedStore:
         """The last entry, even if it has expired."""
         if name in self._entries or self._file is None:
             return self._entries.get(name)
-        with _away():
-            key = self._file.get(name)
-        return None if key is None else _read(key)
+        return self._file.get(name)
 
     def _put(self, name: str, value: Any, seconds: float | None, *, on_disk: bool = False) -> None:
         entry = _Entry(value, None if seconds is None else self._after(seconds))
         self._drop(name)
         self._count(name, entry, 1)
         if on_disk and self._file is not None:
-            fields = value if isinstance(value, tuple) else (value,)
-            self._file.change(name, StoredKey(name, msgpack.packb(fields), entry.until_ms))
+            self._file.change(name, entry)
             return
         self._entries[name] = entry
         if entry.until_ms is not None:
@@ -387,39 +356,28 @@ class EmbeddedStore:
             if entry is not None and entry.until_ms == until_ms:
                 self._drop(name)
         if self._file is not None and now >= self._next_look_ms:
-            with _away():
-                ended = self._file.ended(now)
-            for key in ended:
-                self._count(key.name, _read(key), -1)
-                self._file.change(key.name, None)
+            ended = self._file.ended(now)
+            for name, entry in ended.items():
+                self._count(name, entry, -1)
+                self._file.change(name, None)
             self._next_look_ms = now if ended else now + LOOK_MS
 
     def _restore(self, file: KeyStore) -> None:
-        for key in file.load(self._clock.mesh_ms()):
-            entry = _read(key)
+        for name, entry in file.load(self._clock.mesh_ms()):
             if entry is None:
-                log.warning("this version cannot read the stored entry %s, which is left out", key.name)
+                log.warning("this version cannot read the stored entry %s, which is left out", name)
             else:
-                self._count(key.name, entry, 1)
+                self._count(name, entry, 1)
 
 
 def _left(key: Key) -> str:
     return f"left:{key.service}:{key.scope}:{key.digest}"
 
 
-def _read(key: StoredKey) -> _Entry | None:
-    """None: another version of meshq wrote the entry."""
-    kind = _KINDS.get(key.name.partition(":")[0])
+def _read(name: str, value: bytes, until_ms: int | None) -> _Entry | None:
+    """None if the entry is unreadable, as when another version of meshq wrote it."""
+    kind = _KINDS.get(name.partition(":")[0])
     try:
-        return None if kind is None else _Entry(kind(*msgpack.unpackb(key.value)), key.until_ms)
+        return None if kind is None else _Entry(kind(*msgpack.unpackb(value)), until_ms)
     except (ValueError, TypeError, msgpack.UnpackException):
         return None
-
-
-@contextmanager
-def _away() -> Iterator[None]:
-    """Turns an error of the file into StoreAway."""
-    try:
-        yield
-    except Unusable as error:
-        raise StoreAway(str(error)) from error

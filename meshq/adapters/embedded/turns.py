@@ -1,4 +1,4 @@
-"""Decides when the embedded broker looks at a queue: in the next turn of its loop if there may be something to deliver,
+"""Decides when the embedded broker services a queue: in the next turn of its loop if there may be something to deliver,
 or when a message expires. All deadlines share one heap and one timer."""
 
 import asyncio
@@ -11,7 +11,7 @@ from meshq.ports import Clock
 TURN = 256
 """Most messages of one queue in one turn of the loop, so that a long queue does not hold up others."""
 SHORTEST_TIMER = 0.001
-"""Seconds. A timer may fire a little early and is then set again. This keeps it from firing all the time."""
+"""Seconds. A timer may fire a little early and is then set again. This minimum prevents a busy loop."""
 
 
 class Turns:
@@ -21,17 +21,16 @@ class Turns:
         self._timer: asyncio.TimerHandle | None = None
         self._due: list[QueueOrLog] = []
         self._deadlines: list[tuple[float, int, QueueOrLog]] = []
-        """(time, number, queue). The number keeps queues from being compared. An entry is void if the queue has another
-        time now."""
+        """(time, counter, queue). The counter keeps queues from being compared. An entry is stale if its queue has
+        since been armed for another time."""
         self._numbers = count()
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Until then deadlines are only kept."""
+        """Before this call, deadlines are recorded but no timer runs."""
         self._loop = loop
         self._set_timer()
 
     def stop(self) -> None:
-        """For good."""
         self._loop = None
         self._set_timer()
 

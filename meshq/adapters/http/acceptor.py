@@ -1,7 +1,7 @@
 """Accepts connections whose clients must do something before their first request: a TLS handshake, or a PROXY header.
 
-The event loop's own servers begin as many handshakes as clients want, and each takes a file and memory for as long as the
-client says nothing. Here a new client ends another handshake when there are too many."""
+The event loop's own servers do not limit concurrent handshakes, and each holds a file descriptor and memory for as long
+as its client is silent. Here, at the limit, a new client evicts another one's handshake."""
 
 import asyncio
 import logging
@@ -13,7 +13,7 @@ from typing import cast
 from meshq.adapters.http.by_client import ByClient
 from meshq.adapters.http.proxy_protocol import client_address, read_header
 from meshq.core.addresses import client_of
-from meshq.tasks import Tasks
+from meshq.tasks import Tasks, Timers
 
 log = logging.getLogger(__name__)
 
@@ -21,14 +21,15 @@ HANDSHAKE = 10.0
 """Seconds for a TLS handshake, and for a PROXY header."""
 BACKLOG = 1024
 NO_FILES = 0.1
-"""Seconds until the next try, when this process or the machine has no more files."""
+"""Seconds until the next accept, when this process or the machine is out of file descriptors."""
 
 Welcome = Callable[[str | None], asyncio.Protocol]
-"""Makes the protocol for a client. The argument is its address, if a load balancer names one."""
+"""Creates the protocol for a client. The argument is the client's address, if a load balancer names one."""
 
 
 class NewClients:
-    """Clients of one or several acceptors, at most `most` at once. For one more, the address with the most of them loses its oldest."""
+    """The pending handshakes of one or several acceptors, at most `most`. At the limit, the address with the most
+    handshakes loses its oldest."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -43,14 +44,14 @@ class NewClients:
         task.add_done_callback(self._tasks.remove)
 
     def is_at(self, task: asyncio.Task[None], address: str) -> None:
-        """The address was that of a load balancer."""
+        """File the task under the client's real address instead of the load balancer's."""
         self._tasks.remove(task)
         self._tasks.add(task, client_of(address))
 
 
 class Acceptor:
-    """Listens on `host` and `port`. `tls` is asked for each connection, so a changed certificate needs no new port. Raises
-    OSError."""
+    """Listens on `host` and `port`. `tls` is called for each connection, so a renewed certificate needs no new
+    listener. Raises OSError."""
 
     def __init__(
         self,
@@ -68,16 +69,12 @@ class Acceptor:
         self._tls = tls
         self._proxied = proxied
         self._tasks = Tasks()
+        self._timers = Timers()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._socket = socket.create_server((host, port), family=family, backlog=BACKLOG)
         self._socket.setblocking(False)
         self.port = int(self._socket.getsockname()[1])
         self._loop = asyncio.get_running_loop()
-        self._again: asyncio.TimerHandle | None = None
-        self._watch()
-
-    def _watch(self) -> None:
-        self._again = None
         self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
@@ -88,15 +85,15 @@ class Acceptor:
         except OSError as error:
             log.warning("port %d accepts no connection for a moment: %s", self.port, error)
             self._loop.remove_reader(self._socket)
-            self._again = self._loop.call_later(NO_FILES, self._watch)
+            self._timers.later(NO_FILES, self._loop.add_reader, self._socket, self._accept)
             return
         client.setblocking(False)
         task = self._tasks.start(self._admit(client), f"admit a client of port {self.port}")
-        task.add_done_callback(lambda task: client.close() if task.cancelled() else None)  # it may not have begun
+        task.add_done_callback(lambda task: client.close() if task.cancelled() else None)  # it may not have started
         self._new_clients.add(task, address)
 
     async def _admit(self, client: socket.socket) -> None:
-        """From here on the client's faults are its own: they end its connection and nothing else."""
+        """A client's fault ends only its own connection."""
         try:
             async with asyncio.timeout(HANDSHAKE):
                 source = client_address(await read_header(client)) if self._proxied else None
@@ -108,7 +105,8 @@ class Acceptor:
             return
         tls = None if self._tls is None else self._tls()
         handshake = None if tls is None else HANDSHAKE
-        # The event loop closes this one. If `client` still had the file, its close after a cancellation would take it from the loop.
+        # The event loop closes `taken`. If `client` still owned the descriptor, closing it after a cancellation would
+        # pull the descriptor from under the loop.
         taken = socket.socket(fileno=client.detach())
         taken.setblocking(False)
         try:
@@ -119,16 +117,14 @@ class Acceptor:
             log.debug("port %d: the TLS handshake failed: %s", self.port, error)
 
     def stop(self) -> None:
-        """Accept no more connections. Those that are open stay. May be called again."""
+        """Accept no more connections; open ones stay. Idempotent."""
         if self._socket.fileno() < 0:
             return
-        if self._again is not None:
-            self._again.cancel()
-        else:
-            self._loop.remove_reader(self._socket)
+        self._timers.close()
+        self._loop.remove_reader(self._socket)
         self._socket.close()
 
     async def close(self) -> None:
-        """`stop`, and end the handshakes."""
+        """Call `stop`, and cancel the pending handshakes."""
         self.stop()
         await self._tasks.close()

@@ -1,4 +1,4 @@
-"""Which client has how many of something."""
+"""A collection of items, grouped by the client that owns them."""
 
 from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar
@@ -7,7 +7,7 @@ T = TypeVar("T")
 
 
 class ByClient(Generic[T]):
-    """Things of clients, in the order in which they came. A client "" is nobody in particular."""
+    """Items in order of insertion. An item whose client is "" belongs to no group."""
 
     def __init__(self) -> None:
         self._clients: dict[T, str] = {}
@@ -25,7 +25,7 @@ class ByClient(Generic[T]):
             self._of.setdefault(client, {})[thing] = None
 
     def remove(self, thing: T) -> str:
-        """Returns its client. Nothing happens if it is gone already."""
+        """Returns the item's client, or "" if the item is already gone."""
         client = self._clients.pop(thing, "")
         if client:
             own = self._of[client]
@@ -38,5 +38,5 @@ class ByClient(Generic[T]):
         return self._of.get(client, ())
 
     def largest(self) -> Collection[T]:
-        """Those of the client that has the most."""
+        """The items of the client that has the most."""
         return max(self._of.values(), key=len, default={})

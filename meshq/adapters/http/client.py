@@ -1,14 +1,15 @@
-"""The HTTP/1.1 client that asks the local app over kept connections. It works by callbacks; only a new
-connection needs a task.
+"""The HTTP/1.1 client that calls the local app over keep-alive connections. It is callback-based; only a new connection
+needs a task.
 
-The design follows from the question which requests may be repeated. A request that never left is REFUSED, and another
-instance may get it. If a new connection brings no answer, the outcome is unknown: BROKEN or TIMEOUT. If the app closed
-a kept connection just as a request was written to it, the app has most likely not seen the request. That is not
-certain, so only idempotent methods are repeated, once. Idle connections are closed sooner than apps close them, so this
-is rare."""
+The design turns on which requests may be retried. A request that never left is REFUSED, and another instance may get
+it. If a new connection brings no answer, the outcome is unknown: BROKEN or TIMEOUT. If the app closed a reused
+connection just as a request was written to it, the app has most likely not seen the request. That is not certain, so
+only idempotent methods are retried, once. Idle connections are closed sooner than apps close them, so this is rare.
+
+Requests are sent together in the next turn of the event loop. Waking the app with a write costs more than all the rest
+of a request, and further writes to an app that is awake are much cheaper."""
 
 import asyncio
-import math
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,28 +17,39 @@ from typing import Any, cast
 
 from meshq.adapters.http.response import ResponseReader
 from meshq.adapters.http.sockets import accepted, acknowledge, unread
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, are_names, controls, is_method, is_target
+from meshq.core.http import (
+    Failed,
+    Failure,
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    are_names,
+    controls,
+    header,
+    is_method,
+    is_target,
+)
 from meshq.tasks import Tasks, nothing
 
 _REPEATABLE = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_SECONDS = 5.0
 """An app on this machine accepts at once or, with a full backlog, not at all."""
 TURN = 0.1
-"""Seconds without an answer after which the client checks whether the app has accepted a new connection. A server with
-one thread serves one connection until it ends, and all others wait. If the app is such a server, no connection is kept
-longer than this."""
+"""Seconds without an answer after which the client checks whether the app has accepted a new connection. A
+single-threaded server serves one connection until it ends, and all others wait. If the app is such a server, no
+connection is kept longer than this."""
 BRIEF = 60.0
-"""Seconds for which the client remembers this about the app."""
+"""Seconds for which the client keeps treating the app as such a server."""
 TRY_MORE, SELDOM = 0.2, 5.0
-"""Seconds until the client tries one more connection than the app served: at first, and after many failures."""
+"""Seconds until the client tries more connections than the app has served: initially, and after many failures."""
 _JOINED = 64 * 1024
 """Bodies up to this size are joined to their head, which is cheaper than two buffers."""
 _DRAINED = 64 * 1024
-"""Bytes of a body that a server surely reads and drops if its app has answered without them. From here on gunicorn closes the
-connection, though its answer said keep-alive."""
+"""A server reliably drains a smaller body if its app answered without reading it. From this size on gunicorn closes the
+connection, even though its response said keep-alive."""
 
 _LOGINS = (b"ntlm", b"negotiate")
-"""These schemes log in the connection, not the request (RFC 4559 section 6)."""
+"""These schemes authenticate the connection, not the request (RFC 4559 section 6)."""
 _CHALLENGES = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
 LOCALHOST = "localhost"
@@ -49,16 +61,16 @@ Done = Callable[[HttpResponse | Failed], None]
 
 
 class HttpAddress:
-    """An address, or LOCALHOST for either of its two. `tls`: what to expect of a server that speaks HTTPS."""
+    """A server's address. LOCALHOST stands for both loopback addresses. `tls` verifies a server that speaks HTTPS."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         self.port = port
         self._tls = tls
         self._hosts = list(_LOOPBACK) if host == LOCALHOST else [host]
-        """The last one that answered comes first."""
+        """The host that accepted last comes first."""
 
     async def connect(self, make: Callable[[], asyncio.Protocol]) -> tuple[asyncio.Transport, Any]:
-        """As loop.create_connection. Raises OSError."""
+        """Like loop.create_connection. Raises OSError."""
         loop, refused = asyncio.get_running_loop(), None
         for host in self._hosts:
             try:
@@ -81,18 +93,14 @@ class _Call:
     head: bytes
     done: Done | None
     """None once the call has an outcome."""
+    large: bool
+    """Whether the body is so large that the app may close the connection rather than drain it."""
+    logs_in: bool
+    """Whether the request authenticates its connection."""
     connection: "_Connection | None" = None
     sent: int = 0
     """The number of connections that carried the request."""
     timer: asyncio.TimerHandle | None = None
-
-    @property
-    def large(self) -> bool:
-        """Whether the app may close the connection over a body that it does not want."""
-        return len(self.request.body or b"") >= _DRAINED
-
-    def start(self, loop: asyncio.AbstractEventLoop, timeout: float) -> None:
-        self.timer = loop.call_later(timeout, self._expire)
 
     def finish(self, outcome: HttpResponse | Failed) -> None:
         done, self.done = self.done, None
@@ -112,7 +120,7 @@ class _Call:
     def cancel(self) -> None:
         self._abandon(Failed(Failure.CANCELLED, "the caller gave up"))
 
-    def _expire(self) -> None:
+    def expire(self) -> None:
         if self.connection is None:
             self._abandon(Failed(Failure.REFUSED, "the app did not accept the connection in time"))
         elif self.connection.reader.headers_complete:
@@ -122,7 +130,7 @@ class _Call:
             self._abandon(Failed(Failure.TIMEOUT, "the app did not answer in time"))
 
     def _abandon(self, outcome: Failed) -> None:
-        """The connection goes too. Otherwise a late response would be read as that to the next request."""
+        """Also closes the connection. Otherwise a late response would be taken for the next request's."""
         if self.done is None:
             return
         if self.connection is not None:
@@ -142,8 +150,9 @@ class _Connection(asyncio.Protocol):
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._call: _Call | None = None
         self.reused = False
-        """The connection has brought an answer before."""
-        self.since = asyncio.get_running_loop().time()
+        """The connection has already carried a response."""
+        self._now = asyncio.get_running_loop().time
+        self.since = self._now()
         self.answers_before = client.answers
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -189,9 +198,12 @@ class _Connection(asyncio.Protocol):
             for data in unread(self._transport):
                 self.reader.feed(data)
                 if self.reader.outcome is not None:
-                    self._finish()
-                    return
-        self.reader.take()  # drop the part of a response that came
+                    break
+            self.reader.at_reset()
+            if self.reader.outcome is not None:
+                self._finish()
+                return
+        self.reader.take()  # drop any partial response
         call = self._call
         if call is None:
             return
@@ -212,10 +224,10 @@ class _Connection(asyncio.Protocol):
         assert outcome is not None
         self._client.answers += 1
         unsent = self._transport.get_write_buffer_size()
-        reusable = self.reader.reusable and not call.large and not _logs_in(call.head, outcome)
+        reusable = self.reader.reusable and not (call.large or call.logs_in or _asks_to_log_in(outcome))
         if reusable and not unsent and not self._transport.is_closing():
             self.reused = True
-            self._client.keep(self, self.reader.idle_seconds)
+            self._client.keep(self, self.reader.idle_seconds, self._now())
         else:
             self.close()
         call.finish(outcome)
@@ -225,8 +237,8 @@ class _Connection(asyncio.Protocol):
         return not self._transport.is_closing()
 
     def close(self) -> None:
-        """Free the connection's place. A running call is cut off, and so is a request body that the app did not wait
-        for."""
+        """Close the connection and free its slot. A running call is cut off, and so is a request body that the app did
+        not wait for."""
         self._client.leaving(self)
         call, self._call = self._call, None
         if call is not None or self._transport.get_write_buffer_size():
@@ -246,11 +258,11 @@ class Client:
 
     `max_response`: most bytes of a response body; if it is larger, the outcome is TOO_LARGE.
     `max_header`: most bytes of a response's status line and headers; if they are larger, the outcome is BROKEN.
-    `max_connections`: open at once; a request that needs one more is REFUSED.
-    `idle_timeout`: seconds for which an unused connection is kept. Keep them below those of apps (Node 5 s, gunicorn 2
-    s).
-    `beside`: another client of the same app, whose idle connections make way for this one's.
-    `tls`: that of HttpAddress."""
+    `max_connections`: most connections open at once; a request that needs one more is REFUSED.
+    `idle_timeout`: seconds for which an unused connection is kept. Keep it below the idle timeouts of apps (Node 5 s,
+    gunicorn 2 s).
+    `beside`: another client of the same app, whose idle connections are closed if this client's must wait.
+    `tls`: see HttpAddress."""
 
     def __init__(
         self,
@@ -272,18 +284,20 @@ class Client:
         self._idle: list[_Connection] = []  # the last one in is the first one out
         self._open: set[_Connection] = set()
         self._leaving: set[_Connection] = set()
-        """Closing connections. The next request does not wait for their end."""
+        """Connections that are closing. They no longer count towards the limit."""
         self._beside = beside
         self._brief_until = 0.0
         self.answers = 0
         self.serves: int | None = None
-        """The number of connections that the app serves at once; None as long as it has accepted all."""
+        """The number of connections that the app serves at once; None while it accepts them all."""
         self.on_serves: Callable[[], None] = nothing
         """Called when `serves` changes."""
         self._wants_more = False
         """All connections that the app serves were in use."""
         self._in_vain = TRY_MORE
         self._trier: asyncio.TimerHandle | None = None
+        self._due: list[_Call] = []
+        """The calls to send in the next turn of the event loop."""
         self._connecting: set[_Call] = set()
         self._tasks = Tasks()
         self._sweeper: asyncio.TimerHandle | None = None
@@ -294,29 +308,40 @@ class Client:
         """See meshq.ports.HttpClient. `done` is never called before this method returns."""
         loop = asyncio.get_running_loop()
         head = _head(request)
-        call = _Call(self, request, head or b"", done)
+        large = len(request.body or b"") >= _DRAINED
+        call = _Call(self, request, head or b"", done, large, _logs_in(request.headers))
         if head is None:
             loop.call_soon(call.fail, Failure.BROKEN, "the request has a target or a header that HTTP does not allow")
             return call.cancel
+        call.timer = loop.call_later(timeout, call.expire)
+        if not self._due:
+            loop.call_soon(self._send_due, loop)
+        self._due.append(call)
+        return call.cancel
+
+    def _send_due(self, loop: asyncio.AbstractEventLoop) -> None:
+        due, self._due = self._due, []
+        for call in due:
+            if call.done is not None:
+                self._send(call, loop)
+
+    def _send(self, call: _Call, loop: asyncio.AbstractEventLoop) -> None:
         connection = self._take_idle(loop.time())
         if connection is not None:
-            call.start(loop, timeout)
             connection.send(call)
         elif self._closed:
             loop.call_soon(call.fail, Failure.REFUSED, "the client is closed")
         elif len(self._open) + len(self._connecting) >= self._max_connections:
             loop.call_soon(call.fail, Failure.REFUSED, f"all {self._max_connections} connections to the app are in use")
         else:
-            call.start(loop, timeout)
             self.connect(call)
         if self.serves is not None and len(self._open) + len(self._connecting) - len(self._idle) >= self.serves:
             self._wants_more = True
-        return call.cancel
 
     async def close(self) -> None:
-        """Cancel what runs and close every connection."""
+        """Cancel all calls and close every connection."""
         self._closed = True
-        for call in list(self._connecting):
+        for call in (*self._due, *self._connecting):
             call.cancel()
         for connection in list(self._open):
             connection.cancel()
@@ -356,13 +381,14 @@ class Client:
             return
         self._open.add(connection)
         if call.done is None:
-            connection.close()  # another call may have its place by now
+            connection.close()  # another call may have taken its slot by now
         else:
             connection.send(call)
             asyncio.get_running_loop().call_later(TURN, self._look_at, connection, self.answers)
 
     def _look_at(self, connection: _Connection, answers: int) -> None:
-        """Check whether the app has accepted this connection. When it was made, the app had given `answers` answers."""
+        """Check whether the app has accepted this connection. `answers` is the app's count of answers when this check
+        was scheduled."""
         if connection not in self._open or connection.accepted:
             return
         serves = self._accepted  # counted before the idle connections close
@@ -376,7 +402,7 @@ class Client:
         asyncio.get_running_loop().call_later(TURN, self._look_at, connection, self.answers)
 
     def _make_way(self) -> None:
-        """Close the idle connections: the app may serve one of them, and let others wait."""
+        """Close the idle connections: the app may be blocked on one of them while others wait."""
         self._brief_until = asyncio.get_running_loop().time() + BRIEF
         idle, self._idle = self._idle, []
         for connection in idle:
@@ -387,7 +413,7 @@ class Client:
         return sum(connection.accepted is True for connection in self._open)
 
     def _found(self, serves: int) -> None:
-        """The app serves so many connections, and another one waits."""
+        """Record that the app serves `serves` connections and leaves another one waiting."""
         if serves:  # otherwise the app serves another client
             self._set_serves(serves)
         self._in_vain = min(2 * self._in_vain, SELDOM)
@@ -429,16 +455,16 @@ class Client:
         if not self._open and not self._leaving:
             self._all_gone.set()
 
-    def keep(self, connection: _Connection, idle_seconds: float | None) -> None:
+    def keep(self, connection: _Connection, idle_seconds: float | None, now: float) -> None:
         """Keep an idle connection as long as both sides allow."""
-        now = asyncio.get_running_loop().time()
-        lasts = TURN if now < self._brief_until else math.inf
-        if self._closed or now - connection.since > lasts:
+        brief = now < self._brief_until
+        if self._closed or (brief and now - connection.since > TURN):
             connection.close()
             return
-        # Only half of the app's time: the app counts from an earlier moment, and a request takes time to arrive.
+        # Only half of the app's idle timeout: the app counts from an earlier moment, and a request takes time to
+        # arrive.
         seconds = self._idle_timeout if idle_seconds is None else min(self._idle_timeout, idle_seconds / 2)
-        connection.idle_until = now + min(seconds, lasts)
+        connection.idle_until = now + (min(seconds, TURN) if brief else seconds)
         self._idle.append(connection)
         if self._sweeper is None:
             self._sweep()
@@ -466,23 +492,20 @@ class Client:
 def _head(request: HttpRequest) -> bytes | None:
     """The head on the wire; None if a part of it would not be valid HTTP."""
     method, target, headers, body = request
-    lines = [b"%b %b HTTP/1.1\r\n" % (method, target)]
-    lines += [b"%b: %b\r\n" % field for field in headers]
-    if body is not None:
-        lines.append(b"Content-Length: %d\r\n" % len(body))
-    head = b"".join(lines)
-    names = [name for name, _ in headers]
-    if controls(head) != 2 * len(lines) or not (are_names(names) and is_method(method) and is_target(target, method)):
+    names, values = [name for name, _ in headers], [value for _, value in headers]
+    if controls(b"".join(values)) or not (are_names(names) and is_method(method) and is_target(target, method)):
         return None
-    return head + b"\r\n"
+    end = b"\r\n" if body is None else b"Content-Length: %d\r\n\r\n" % len(body)
+    return b"\r\n".join([b"%b %b HTTP/1.1" % (method, target), *map(b": ".join, headers), end])
 
 
-def _logs_in(head: bytes, outcome: HttpResponse | Failed) -> bool:
-    """Whether the app may now take the connection for that of one caller. Then no other caller may use it."""
-    lower = head.lower()
-    at = lower.find(b"\r\nauthorization:")
-    if at >= 0 and lower[at + 16 : at + 64].lstrip().startswith(_LOGINS):
-        return True
+def _logs_in(headers: Headers) -> bool:
+    """Whether the app may tie the connection to this caller's identity. Then no other caller may use it."""
+    credentials = header(headers, b"authorization")
+    return credentials is not None and credentials.lstrip().lower().startswith(_LOGINS)
+
+
+def _asks_to_log_in(outcome: HttpResponse | Failed) -> bool:
     if not isinstance(outcome, HttpResponse) or outcome.status not in _CHALLENGES:
         return False
     asked = _CHALLENGES[outcome.status]

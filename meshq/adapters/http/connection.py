@@ -4,11 +4,11 @@
   is full, reading pauses.
 - Pipelined requests run side by side only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
   waits until those before it are answered.
-- One turn of the event loop answers about `max_pipelined` requests of a connection, however many have come.
-- A refused request is the last one, because nobody knows where its body ends. After the answer the connection discards
+- One turn of the event loop answers at most about `max_pipelined` requests of a connection, however many are buffered.
+- A refused request is the last one, because the end of its body is unknown. After the answer the connection discards
   further bytes. If it closed with unread bytes, the kernel would send a reset, and a client that sends its whole body
   first would lose the answer.
-- A client that closed only its write side still gets its answers. If a client is gone, its exchanges learn that."""
+- A client that closed only its write side still gets its answers. When a client is gone, its exchanges are notified."""
 
 import asyncio
 import logging
@@ -19,12 +19,12 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
-from meshq.adapters.http.reading import Incoming, RequestReader
-from meshq.adapters.http.request import Limits, MalformedRequest
+from meshq.adapters.http.reading import RequestReader
+from meshq.adapters.http.request import Limits, MalformedRequest, RequestHead
 from meshq.adapters.http.response import CONTINUE, endless, internal_error, refusal, render, switching
 from meshq.adapters.http.sockets import acknowledge, end_writing, peer_is_gone
 from meshq.core.errors import Code, Problem, Refused
-from meshq.core.http import HttpResponse, only_method
+from meshq.core.http import BaseExchange, HttpRequest, HttpResponse, only_method
 from meshq.core.sizes import SMALL, Held, Memory, Unread
 from meshq.ports import HttpHandler, Successor
 from meshq.tasks import guarded, soon
@@ -32,20 +32,20 @@ from meshq.tasks import guarded, soon
 log = logging.getLogger(__name__)
 
 READ_AHEAD = 64 * 1024
-"""When so many bytes wait to be parsed, reading pauses."""
+"""Reading pauses when this many bytes wait to be parsed."""
 LARGE = 256 * 1024
 """Bodies from this size on are read only when there is room."""
 HURRY = 64 * 1024
-"""While others wait for room, a stranger's body that has room must come within `Limits.idle_timeout`, or with so many bytes
-a second. A sidecar's own app may be slow, because only its own requests wait then."""
+"""Bytes per second. While other bodies wait for room, an untrusted client's body that holds room must arrive at this
+rate or within `Limits.idle_timeout`. A sidecar's own app may be slow, because it delays only its own requests."""
 PIECE = 64 * 1024
-"""Bytes of a large answer that are written at once over TLS, and that may wait in the transport there."""
+"""Over TLS, large answers are written in pieces of this size, which is also the transport's high-water mark."""
 HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""What HTTP/2 begins with (RFC 9113 section 3.4). No request of HTTP/1 does."""
+"""The HTTP/2 connection preface (RFC 9113 section 3.4). No HTTP/1 request starts like this."""
 LINGER_SECONDS = 30.0
 LINGER_SILENCE = 5.0
-"""After the last answer, bytes are discarded for so long at most, and until the client has been silent for so long.
-nginx does the same (lingering_time, lingering_timeout)."""
+"""After the last answer, input is discarded for at most LINGER_SECONDS, or until the client has been silent for
+LINGER_SILENCE. nginx does the same (lingering_time, lingering_timeout)."""
 LINGER_CLOSING = 1.0
 """Replaces LINGER_SECONDS while the server closes."""
 CROWDED = Problem(Code.UNAVAILABLE, "too many requests come slowly: try again later")
@@ -69,27 +69,32 @@ class _Phase(Enum):
     ANSWER = auto()
 
 
+# Python 3.11 takes seven times as long to find a member in its Enum, and each request looks at about twenty.
+_OPEN, _LAST, _LINGERING, _CLOSED = _Stage
+_IDLE, _HEAD, _BODY, _ANSWER = _Phase
+
+
 class HttpConnection(asyncio.Protocol, ABC):
-    """A client that speaks HTTP, as its server knows it."""
+    """The server's view of a client connection, in any version of HTTP."""
 
     __slots__ = ()
 
     @property
     @abstractmethod
     def makes_way(self) -> bool:
-        """No request is at work or on its way."""
+        """Whether the connection may be closed to make room: no request is being handled, and no body is arriving."""
 
     @abstractmethod
     def unfinished(self, now: float) -> int:
-        """The bytes of requests that come slowly, as Limits.max_unfinished counts them."""
+        """The bytes of slowly arriving requests, as Limits.max_unfinished counts them."""
 
     @abstractmethod
     def refuse_rest(self) -> None:
-        """Refuse these requests. Those that are at work are still answered."""
+        """Refuse the requests that `unfinished` counts. Requests that are being handled are still answered."""
 
 
 class ConnectionOwner(Protocol):
-    """The server, as its connections know it."""
+    """The server's interface for its connections."""
 
     limits: Limits
     closing: bool
@@ -103,6 +108,7 @@ class ConnectionOwner(Protocol):
     """None: clients must speak HTTP/1."""
 
     def now(self) -> float: ...
+    def soon(self, callback: Callable[[], None]) -> None: ...
     def opened(self, connection: "Connection") -> None: ...
     def lost(self, connection: "Connection | Successor") -> None: ...
     def succeeded(self, connection: "Connection", by: Successor) -> None: ...
@@ -113,33 +119,36 @@ class Guest(NamedTuple):
 
     handler: HttpHandler
     name: str = ""
-    """As for `Memory.has_room`, and the same for all of its connections."""
+    """The client's name for `Memory.has_room`; the same for all of its connections."""
 
 
 Http2 = Callable[[ConnectionOwner, Guest], Successor]
-"""Makes the protocol that goes on when a client begins to speak HTTP/2: http2.Http2Connection."""
+"""Creates the protocol that takes over when a client starts HTTP/2: http2.Http2Connection."""
 
 
 def least_rate(server: ConnectionOwner, room: int) -> float:
-    """Bytes a second that a body must bring. `room`: what it has in `server.bodies`."""
+    """The least rate at which a body must arrive, in bytes per second. `room` is the bytes that it holds in
+    `server.bodies`."""
     limits = server.limits
     if limits.max_unfinished is None or not server.bodies.wanted:
         return limits.body_rate
     return max(limits.body_rate, min(HURRY, room / limits.idle_timeout))
 
 
-class _Exchange:
+class _Exchange(BaseExchange):
     """meshq.ports.Exchange for one request."""
 
-    __slots__ = ("_connection", "_hangup", "held", "keep_alive", "minor", "request", "response", "unread")
+    __slots__ = ("held", "keep_alive", "minor", "response", "unread")
 
-    def __init__(self, connection: "Connection", incoming: Incoming) -> None:
-        self.request, self.minor, self.keep_alive = incoming
+    def __init__(self, connection: "Connection", request: HttpRequest, minor: int, keep_alive: bool) -> None:
+        self.request = request
+        self.minor = minor  # HTTP/1.<minor>
+        self.keep_alive = keep_alive
         self.response: HttpResponse | None = None
         self.held: Held | None = None
         self.unread: Held | None = None
         self._connection: Connection | None = connection
-        self._hangup: Callable[[], object] | None = None
+        self._hangup = None
 
     @property
     def safe(self) -> bool:
@@ -150,7 +159,7 @@ class _Exchange:
         if connection is not None:
             self._connection = self._hangup = None
             waits = connection.keeps_waiting(self)
-            if len(response.body) >= (1 if waits else SMALL):  # one client may let many small ones wait
+            if len(response.body) >= (1 if waits else SMALL):  # one client can pile up many small answers
                 response, self.unread = connection.unread.take(self.request, response, connection)
             if waits:
                 self.forget_request()
@@ -158,40 +167,27 @@ class _Exchange:
             self.response = response
             connection.advance()
 
-    def on_hangup(self, callback: Callable[[], object]) -> None:
-        if self._connection is not None:
-            self._hangup = callback
-
-    def forget_request(self) -> None:
-        self.request = only_method(self.request.method)
-
     def upgrade(self, protocol: str, successor: Successor) -> bool:
-        connection = self._connection
-        if connection is None or not connection.may_upgrade(self):
-            return False
-        self._connection = self._hangup = None
-        connection.hand_over(switching(protocol), successor)
-        return True
+        # HTTP/1.0 has no upgrades (RFC 9110 section 7.8).
+        return self.keep_alive and self.minor > 0 and self._hand_over(switching(protocol), successor)
 
     def stream(self, response: HttpResponse, successor: Successor) -> bool:
+        return self._hand_over(endless(response), successor)
+
+    def _hand_over(self, head: bytes, successor: Successor) -> bool:
         connection = self._connection
-        if connection is None or not connection.may_stream(self):
+        if connection is None or not connection.may_hand_over(self):
             return False
         self._connection = self._hangup = None
-        connection.hand_over(endless(response), successor)
+        connection.hand_over(head, successor)
         return True
-
-    def hung_up(self) -> None:
-        callback, self._connection, self._hangup = self._hangup, None, None
-        if callback is not None:
-            guarded(callback)
 
 
 class Connection(HttpConnection):
-    """Only `advance` does the work. All other methods note something and call it."""
+    """Only `advance` does the work. The other methods record an event and call it."""
 
-    # Thousands may wait for their answers. Without this each would have a dictionary of 1.5 KB, because objects share the names of
-    # their attributes only up to 29 of them.
+    # Thousands of connections may wait for answers. Without slots each would have a 1.5 KB dictionary, because CPython
+    # shares keys between instances only up to 29 attributes.
     __slots__ = (
         "_advancing",
         "_awaits_room",
@@ -239,9 +235,9 @@ class Connection(HttpConnection):
         self._limits = server.limits
         self._handler = handler
         self._greet = greet
-        self._http2 = server.http2  # until the first bytes say that it is HTTP/1
+        self._http2 = server.http2  # None once the first bytes show HTTP/1
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
-        self._stage = _Stage.OPEN
+        self._stage = _OPEN
         self._eof = False
         self._write_paused = False
         self._read_paused = False
@@ -249,22 +245,22 @@ class Connection(HttpConnection):
         self._discarded = False
         """Bytes came after the last request, or belong to a refused one."""
         self._heard = 0.0
-        """The time of the last such bytes."""
+        """When bytes were last discarded."""
         # The time limits: the phase, its start, and the findings of the last sweep.
-        self._phase = _Phase.IDLE
+        self._phase = _IDLE
         self._since = 0.0
         self._window = 0  # bytes received since `_since`
         self._unsent = 0  # smallest size of the write buffer since it filled
         self._unsent_since = 0.0
         self._reader = RequestReader(server.limits)
-        self._continued = False  # this request has got its 100
+        self._continued = False  # 100 Continue was sent for this request
         self._room: Held | None = None  # for the large body that is being read
         self._awaits_room = False
-        self._waiting: list[_Exchange] = []  # a few: an empty deque takes ten times the memory of a list
+        self._waiting: list[_Exchange] = []  # short; an empty deque takes ten times the memory of a list
         self._held: _Exchange | None = None  # read, but must wait until those before it are answered
         self._out: list[bytes] = []
         self._untaken: list[memoryview] = []
-        """Pieces of answers over TLS that the client does not take yet."""
+        """Pieces of answers that are not yet written to the TLS transport."""
         self._written: list[Held] = []
         """The room for large answers that the client may not have read yet."""
 
@@ -283,7 +279,7 @@ class Connection(HttpConnection):
         self._server.opened(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._stage is not _Stage.OPEN:
+        if self._stage is not _OPEN:
             self._discarded = True
             self._heard = self._server.now()
             return
@@ -297,15 +293,15 @@ class Connection(HttpConnection):
                 return
             self._http2 = None
         self.advance()
-        if self._phase in (_Phase.HEAD, _Phase.BODY):
+        if self._phase in (_HEAD, _BODY):
             acknowledge(self._transport)
 
     def eof_received(self) -> bool:
         self._eof = True
         if self._transport.get_extra_info("sslcontext") is not None:
-            return False  # TLS ends in both directions at once, and the event loop would log a warning of True
+            return False  # TLS cannot half-close, and the event loop would warn if this returned True
         unfinished = bool(self._waiting) or (self._reader.unread > 0 and not self._may_read())
-        return self._stage in (_Stage.OPEN, _Stage.LAST) and unfinished
+        return self._stage in (_OPEN, _LAST) and unfinished
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -319,7 +315,7 @@ class Connection(HttpConnection):
         self.advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._stage = _Stage.CLOSED
+        self._stage = _CLOSED
         self._server.lost(self)
         self._forsake()
         self._reader.drop()
@@ -329,7 +325,7 @@ class Connection(HttpConnection):
         self.unread.recipients.pop(self, None)
 
     def advance(self) -> None:
-        """Start requests and collect answers until nothing moves, then write once."""
+        """Start requests and collect answers until no progress is left, then write once."""
         if self._advancing or self._closed:
             return
         self._advancing = True
@@ -347,10 +343,11 @@ class Connection(HttpConnection):
         self._advancing = behind
         if behind:  # other connections have their turn first
             soon(asyncio.get_running_loop(), self._go_on)
-        self._write()
+        if self._out or self._written:
+            self._write()
         if self._closed:  # the connection belongs to another protocol now
             return
-        if self._stage is _Stage.LAST and not self._waiting and not self._untaken:
+        if self._stage is _LAST and not self._waiting and not self._untaken:
             self._end()
         elif self._eof and not self._waiting and (self._may_read() or not self._reader.unread) and not behind:
             self._close()
@@ -364,7 +361,7 @@ class Connection(HttpConnection):
 
     @property
     def _closed(self) -> bool:
-        return self._stage is _Stage.CLOSED
+        return self._stage is _CLOSED
 
     def keeps_waiting(self, exchange: _Exchange) -> bool:
         """Whether an answer now waits for those before it, or for a client that does not read."""
@@ -372,7 +369,7 @@ class Connection(HttpConnection):
 
     def _may_read(self) -> bool:
         return (
-            self._stage is _Stage.OPEN
+            self._stage is _OPEN
             and self._held is None
             and not self._write_paused
             and len(self._waiting) < self._limits.max_pipelined
@@ -391,12 +388,14 @@ class Connection(HttpConnection):
                 break
             taken = True
             self._continued = False
-            self._take(incoming)
+            head, body = incoming
+            self._take(head, body)
         return taken
 
-    def _take(self, incoming: Incoming) -> None:
-        exchange = _Exchange(self, incoming)
-        size = len(incoming.request.body or b"")
+    def _take(self, head: RequestHead, body: bytes | None) -> None:
+        request = HttpRequest(head.method, head.target, head.headers, body)
+        exchange = _Exchange(self, request, head.minor, head.keep_alive)
+        size = len(body or b"")
         exchange.held = Held(self._server.bodies, size, self.client) if size >= LARGE else None
         self._room = None
         if self._waiting and not (exchange.safe and self._waiting[-1].safe):
@@ -407,7 +406,7 @@ class Connection(HttpConnection):
     def _start(self, exchange: _Exchange) -> None:
         self._waiting.append(exchange)
         if not exchange.keep_alive:
-            self._stage = _Stage.LAST
+            self._stage = _LAST
             self._discarded = self._reader.drop() > 0
         try:
             self._handler(exchange)
@@ -419,9 +418,9 @@ class Connection(HttpConnection):
             exchange.respond(internal_error())
 
     def _turn_away(self, response: HttpResponse) -> None:
-        exchange = _Exchange(self, Incoming(only_method(b""), 1, keep_alive=False))
+        exchange = _Exchange(self, only_method(b""), minor=1, keep_alive=False)
         self._waiting.append(exchange)
-        self._stage = _Stage.LAST
+        self._stage = _LAST
         self._reader.drop()
         self._held = self._room = None
         self._discarded = True  # the rest of the refused request may still come
@@ -441,11 +440,11 @@ class Connection(HttpConnection):
             self._out += render(response, exchange.request.method, exchange.minor, not exchange.keep_alive)
             moved = True
             if not exchange.keep_alive:
-                self._stage = _Stage.LAST
+                self._stage = _LAST
                 self._discarded = self._reader.drop() > 0 or self._discarded
                 self._forsake()
-        # A client takes an interim answer for one to its oldest request, so the 100 waits for its turn.
-        if self._reader.awaits_continue and not self._waiting and not self._continued:
+        # A client matches an interim answer to its oldest request, so the 100 must wait for its turn.
+        if not self._waiting and not self._continued and self._reader.awaits_continue:
             self._continued = True
             self._out.append(CONTINUE)
         return moved
@@ -462,12 +461,13 @@ class Connection(HttpConnection):
             else:
                 self._transport.writelines([part for part in self._out if part])
         self._out.clear()
-        self._forget_read()
+        if self._written:
+            self._forget_read()
 
     def _write_untaken(self, *, whole: bool = False) -> None:
-        """A TLS transport passes all that it has on to the one below, as soon as the client reads a little, and counts it no
-        more: the client would seem to have read it. So it gets the next piece when it has passed on the last one. `whole`: it
-        gets everything, because the connection ends or belongs to another protocol."""
+        """As soon as the client reads a little, a TLS transport flushes its whole buffer to the transport below and
+        stops counting it, so the client would seem to have read everything. The transport therefore gets one piece at a
+        time. `whole` writes all pieces, for a connection that is ending or changing protocol."""
         while self._untaken and (whole or not self._write_paused) and not self._transport.is_closing():
             self._transport.write(self._untaken.pop(0))
 
@@ -477,18 +477,14 @@ class Connection(HttpConnection):
             if not self._waiting:
                 self.unread.recipients.pop(self, None)
 
-    def may_stream(self, exchange: _Exchange) -> bool:
+    def may_hand_over(self, exchange: _Exchange) -> bool:
         """Whether no other answer is due, and the client is still there."""
         alone = len(self._waiting) == 1 and self._waiting[0] is exchange and self._held is None
         return alone and not (self._closed or self._eof or self._server.closing or self._transport.is_closing())
 
-    def may_upgrade(self, exchange: _Exchange) -> bool:
-        """As `may_stream`, and the connection has a future. In HTTP/1.0 there is no such thing (RFC 9110 section 7.8)."""
-        return self.may_stream(exchange) and self._stage is _Stage.OPEN and exchange.minor > 0
-
     def hand_over(self, head: bytes, successor: Successor) -> None:
         self._waiting.clear()
-        self._stage = _Stage.CLOSED
+        self._stage = _CLOSED
         transport = self._transport
         if head:
             self._out.append(head)
@@ -507,9 +503,9 @@ class Connection(HttpConnection):
             successor.data_received(rest)
 
     def _regulate_reading(self, *, behind: bool = False) -> None:
-        """`behind`: there are whole requests in the buffer that wait for the next turn of the event loop."""
+        """`behind`: complete requests in the buffer wait for the next turn of the event loop."""
         full = behind or (self._reader.unread > READ_AHEAD and not self._may_read())
-        if (full or self._write_paused or self._lacks_room()) and self._stage is not _Stage.LINGERING:
+        if (full or self._write_paused or self._lacks_room()) and self._stage is not _LINGERING:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
                 self._transport.pause_reading()
@@ -520,8 +516,8 @@ class Connection(HttpConnection):
             self._transport.resume_reading()
 
     def _lacks_room(self) -> bool:
-        """A large body is coming, and there is no room for it yet. Its first READ_AHEAD bytes need none, so a client that only
-        announces a body holds up nobody."""
+        """A large body is coming, and there is no room for it yet. Its first READ_AHEAD bytes need none, so a client
+        that only announces a body blocks no others."""
         size, bodies = self._reader.expected, self._server.bodies
         if size < LARGE or self._room is not None or self._reader.received < READ_AHEAD:
             return False
@@ -538,63 +534,63 @@ class Connection(HttpConnection):
         self.advance()
 
     def _end(self) -> None:
-        """The last answer was written."""
+        """Close or linger, once the last answer is written."""
         if not self._discarded or self._eof or self._transport.is_closing():
             self._close()
             return
-        self._stage = _Stage.LINGERING
+        self._stage = _LINGERING
         self._since = self._heard = self._server.now()
         self._regulate_reading()
         end_writing(self._transport)  # over TLS the answer itself says that it is the last
 
     def _close(self) -> None:
-        if self._stage is not _Stage.CLOSED:
-            self._stage = _Stage.CLOSED
+        if self._stage is not _CLOSED:
+            self._stage = _CLOSED
             self._write_untaken(whole=True)
             self._watch_reader()
             self._transport.close()
 
     def _forsake(self) -> None:
-        """Nobody will read the remaining answers."""
+        """Hang up on the remaining exchanges: their answers will not be read."""
         waiting, self._waiting = self._waiting, []
         self._held = None
         for exchange in waiting:
-            exchange.hung_up()
+            guarded(exchange.hung_up)
 
     def _note_phase(self, answered: bool) -> None:
         if self._waiting:
-            phase = _Phase.ANSWER
+            phase = _ANSWER
         elif self._reader.in_body:
-            phase = _Phase.BODY
+            phase = _BODY
         elif self._reader.unread:
-            phase = _Phase.HEAD
+            phase = _HEAD
         else:
-            phase = _Phase.IDLE
+            phase = _IDLE
         if answered or phase is not self._phase:
             self._phase = phase
             self._since = self._server.now()
             self._window = 0
 
     def sweep(self, now: float) -> None:
-        """Check the time limits."""
+        """Enforce the time limits."""
         limits = self._limits
         waited = now - self._since
         self._forget_read()
-        if self._stage is _Stage.CLOSED:
+        if self._stage is _CLOSED:
             self._check_reader(now)
-        elif self._stage is _Stage.LINGERING:
+        elif self._stage is _LINGERING:
             longest = LINGER_CLOSING if self._server.closing else LINGER_SECONDS
             if waited >= longest or now - self._heard >= LINGER_SILENCE:
                 self._close()
         elif self._write_paused:
             self._check_reader(now)
-        elif self._phase is _Phase.ANSWER:
+        elif self._phase is _ANSWER:
             if self._eof and peer_is_gone(self._transport.get_extra_info("socket")):
                 self._transport.abort()
-        elif self._phase is _Phase.BODY:
+        elif self._phase is _BODY:
             if not self._read_paused:
                 self._check_body_rate(now, waited)
-        elif self._phase is _Phase.HEAD:
+        elif self._phase is _HEAD:
             if waited >= limits.header_timeout:
                 detail = f"the request head was not whole after {limits.header_timeout:g} s"
                 self._turn_away(refusal(408, detail))
@@ -627,13 +623,13 @@ class Connection(HttpConnection):
     @property
     def makes_way(self) -> bool:
         # The client is silent, or has its last answer.
-        if self._stage is _Stage.OPEN:
-            return self._phase in (_Phase.IDLE, _Phase.HEAD)
-        return self._stage is not _Stage.LAST
+        if self._stage is _OPEN:
+            return self._phase in (_IDLE, _HEAD)
+        return self._stage is not _LAST
 
     def unfinished(self, now: float) -> int:
         fresh = now - self._since < 2 * self._limits.sweep_interval
-        if fresh or self._room is not None or self._stage is not _Stage.OPEN:
+        if fresh or self._room is not None or self._stage is not _OPEN:
             return 0
         held = self._held
         waits = 0 if held is None or held.held is not None else len(held.request.body or b"")
@@ -646,8 +642,8 @@ class Connection(HttpConnection):
         self._turn_away(CROWDED.as_response())
 
     def drain(self) -> None:
-        """Close an unused connection. On others, the next answer is the last."""
-        if self._stage is _Stage.OPEN and self._phase is _Phase.IDLE:
+        """Close the connection if it is idle. Otherwise its next answer is the last."""
+        if self._stage is _OPEN and self._phase is _IDLE:
             self._close()
 
     def abort(self) -> None:
@@ -655,7 +651,7 @@ class Connection(HttpConnection):
 
     @property
     def unread_bytes(self) -> int:
-        """With answers that wait for their turn."""
+        """Includes answers that wait for their turn."""
         waiting = sum(len(each.response.body) for each in self._waiting if each.response is not None)
         return self._transport.get_write_buffer_size() + sum(map(len, self._untaken)) + waiting
 
@@ -664,5 +660,5 @@ class Connection(HttpConnection):
             exchange.unread = None
         self._untaken.clear()
         self._written.clear()
-        self._stage = _Stage.CLOSED
+        self._stage = _CLOSED
         self.abort()

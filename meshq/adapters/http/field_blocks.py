@@ -1,9 +1,8 @@
-"""Headers as HTTP/2 writes them (HPACK, RFC 7541).
+"""HTTP/2 header compression (HPACK, RFC 7541).
 
-The tables are those of the package hpack, whose own classes need ten times as long. Answers are written without a dynamic table, as
-nginx does: they are a little longer, and the server remembers nothing of them."""
+The static and Huffman tables come from the hpack package, whose own encoder and decoder take ten times as long. As in
+nginx, answers use no dynamic table: they are a little longer, but the server keeps no state for them."""
 
-from collections import deque
 from functools import lru_cache
 
 from hpack.exceptions import HPACKError
@@ -11,41 +10,46 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 from meshq.adapters.http.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, ClientFault
-from meshq.core.http import Headers
+from meshq.adapters.http.request import OF_HTTP1
+from meshq.adapters.http.response import content_length, not_http
+from meshq.core.http import Headers, HttpResponse, are_names, controls
 
 TABLE = 4096
-"""Bytes of fields that are remembered of a client. HTTP/2 begins with it."""
+"""Bytes of a client's dynamic table: HTTP/2's initial size."""
 NO_TABLE = b"\x20"
-"""Before a header: the table of the fields that are remembered has no room from now on (RFC 7541 section 6.3)."""
+"""Sent before a header: sets the size of the dynamic table to 0 (RFC 7541 section 6.3)."""
 OVERHEAD = 32
-"""Bytes that each field counts more than it has (RFC 7541 section 4.1)."""
+"""Bytes added to the size of each field (RFC 7541 section 4.1)."""
 LONGEST = 4
-"""Bytes of a number after its first, which holds lengths up to 256 MiB."""
+"""Most continuation bytes of an integer: enough for lengths up to 256 MiB."""
 
 _STATIC: tuple[tuple[bytes, bytes], ...] = ((b"", b""), *HeaderTable.STATIC_TABLE)
 _PLACES = {name: place for place, (name, _) in reversed(list(enumerate(_STATIC))) if place}
-_STATUSES = {value: bytes((0x80 | place,)) for place, (name, value) in enumerate(_STATIC) if name == b":status"}
+_STATUSES = {int(value): bytes((0x80 | place,)) for place, (name, value) in enumerate(_STATIC) if name == b":status"}
+_CONTENT_LENGTH = bytes((0x0F, _PLACES[b"content-length"] - 0x0F))
+_SHORT_SIZES = [bytes((size,)) for size in range(0x7F)]
 
 
 class FieldDecoder:
-    """Reads the headers of one client, which may refer to earlier ones. `most`: bytes of one header."""
+    """Decodes one client's headers, which may refer to earlier ones. `most` is the limit of one header, in bytes."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._recent: deque[tuple[bytes, bytes]] = deque()
-        """The dynamic table, the newest field first."""
+        self._table = list(_STATIC)
+        """The static table, followed by the dynamic table with its newest field first."""
         self._size = 0
         self._limit = TABLE
 
     def decode(self, block: bytes) -> Headers:
-        """Raises ClientFault. Later headers cannot be read then."""
+        """Raises ClientFault, after which no further header can be decoded."""
         fields: Headers = []
         size = at = 0
+        end, table, most = len(block), self._table, self._most
         try:
-            while at < len(block):
+            while at < end:
                 first = block[at]
-                if first > 0x80 and first != 0xFF:
-                    field = self._find(first & 0x7F)
+                if 0x80 < first < 0xFF and first - 0x80 < len(table):
+                    field = table[first - 0x80]
                     at += 1
                 elif first >= 0x80:
                     place, at = _read_number(block, at, 0x7F)
@@ -56,25 +60,23 @@ class FieldDecoder:
                 elif first >= 0x20:
                     self._limit, at = _read_number(block, at, 0x1F)
                     if fields or self._limit > TABLE:
-                        raise _broken("a table changes its size to more than it may have, or in the middle of a header")
+                        raise _broken("a table size update is too large, or is not at the start of a header")
                     self._shrink()
                     continue
                 else:
                     field, at = self._read_field(block, at, 0x0F)
                 fields.append(field)
                 size += OVERHEAD + len(field[0]) + len(field[1])
-                if size > self._most:
-                    raise ClientFault(ENHANCE_YOUR_CALM, f"a header has more than {self._most} bytes")
+                if size > most:
+                    raise ClientFault(ENHANCE_YOUR_CALM, f"a header has more than {most} bytes")
         except IndexError:
             raise _broken("a field is not whole") from None
         return fields
 
     def _find(self, place: int) -> tuple[bytes, bytes]:
-        if 0 < place < len(_STATIC):
-            return _STATIC[place]
-        if not place or place - len(_STATIC) >= len(self._recent):
+        if not 0 < place < len(self._table):
             raise _broken(f"there is no field {place} in the table")
-        return self._recent[place - len(_STATIC)]
+        return self._table[place]
 
     def _read_field(self, block: bytes, at: int, mask: int) -> tuple[tuple[bytes, bytes], int]:
         place, at = _read_number(block, at, mask)
@@ -86,38 +88,59 @@ class FieldDecoder:
         return (name, value), at
 
     def _remember(self, field: tuple[bytes, bytes]) -> None:
-        self._recent.appendleft(field)
+        self._table.insert(len(_STATIC), field)
         self._size += OVERHEAD + len(field[0]) + len(field[1])
         self._shrink()
 
     def _shrink(self) -> None:
         while self._size > self._limit:
-            name, value = self._recent.pop()
+            name, value = self._table.pop()
             self._size -= OVERHEAD + len(name) + len(value)
 
 
-def encode(fields: Headers) -> bytes:
-    """`fields` begin with `:status`."""
-    status = fields[0][1]
-    parts = [_STATUSES.get(status) or b"\x08\x03" + status]
-    for name, value in fields[1:]:
-        parts.append(_begin(name))
-        size = len(value)
-        parts.append(bytes((size,)) if size < 0x7F else _write_number(size, 0x7F))
-        parts.append(value)
-    return b"".join(parts)
+def render_http2(response: HttpResponse, method: bytes) -> tuple[bytes, bytes]:
+    """The field block and the body of the answer to a request with this method."""
+    status, headers, body = response
+    block = encode(status, headers, content_length(response, method)) if 200 <= status <= 999 else None
+    if block is None:
+        return render_http2(not_http(), method)
+    return block, b"" if method == b"HEAD" or status in (204, 304) else body
+
+
+def encode(status: int, headers: Headers, length: bytes | None) -> bytes | None:
+    """The header of an answer, with `length` as its only Content-Length. None if HTTP does not allow a name or a
+    value."""
+    parts = [_STATUSES.get(status) or b"\x08\x03%d" % status]
+    for name, value in headers:
+        begin = _begin(name)
+        if begin:
+            value = value.strip(b" \t")
+            size = len(value)
+            parts += begin, _SHORT_SIZES[size] if size < 0x7F else _write_number(size, 0x7F), value
+        elif begin is None:
+            return None
+    if length is not None:
+        parts += _CONTENT_LENGTH, _write_number(len(length), 0x7F), length
+    values = parts[3::3]
+    return None if controls(b"".join(values)) else b"".join(parts)
 
 
 @lru_cache(maxsize=4096)
-def _begin(name: bytes) -> bytes:
-    """The name of a field that nobody has to remember."""
+def _begin(name: bytes) -> bytes | None:
+    """The start of a literal field without indexing: its name (RFC 7541 section 6.2.2). b"" for Content-Length and the
+    fields that HTTP/2 forbids, None for an invalid name."""
+    if not are_names([name]):
+        return None
+    name = name.lower()
+    if name in OF_HTTP1 or name == b"content-length":
+        return b""
     place = _PLACES.get(name)
     return b"\0" + _write_number(len(name), 0x7F) + name if place is None else _write_number(place, 0x0F)
 
 
 def _write_number(value: int, mask: int) -> bytes:
     if value < mask:
-        return bytes((value,))
+        return _SHORT_SIZES[value]
     written = bytearray((mask,))
     value -= mask
     while value >= 0x80:
@@ -128,7 +151,7 @@ def _write_number(value: int, mask: int) -> bytes:
 
 
 def _read_number(block: bytes, at: int, mask: int) -> tuple[int, int]:
-    """The number, and where it ends."""
+    """Returns the integer and the position after it."""
     value = block[at] & mask
     at += 1
     if value < mask:

@@ -1,12 +1,12 @@
-"""The frames of HTTP/2 (RFC 9113) as a server reads and writes them. It does no I/O, and sees which clients only make work.
+"""Reads and writes HTTP/2 frames (RFC 9113) for a server, without I/O, and detects clients that only cause work.
 
-Some frames bring no request any further: pings, settings, priorities, empty data, windows that open by a byte, requests that are
-taken back at once, or broken so that the server gives them up (CVE-2019-9511 to 9518, CVE-2023-44487, CVE-2025-8671). A client may
-send a number of them, and more with time and with each answered request."""
+Some frames advance no request: pings, settings, priorities, empty data, one-byte window updates, and requests that the
+client resets at once or makes the server reset (CVE-2019-9511 to 9518, CVE-2023-44487, CVE-2025-8671). Each client has
+a budget of such frames, which refills with time and with each answered request."""
 
 from collections.abc import Container
+from dataclasses import dataclass
 from struct import Struct
-from typing import NamedTuple
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM = ACK = 1
@@ -16,41 +16,42 @@ NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR, R
 COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 9, 11
 
 FRAME = 16 * 1024
-"""The largest payload of a frame. HTTP/2 begins with it."""
+"""The largest payload of a frame: the initial SETTINGS_MAX_FRAME_SIZE."""
 PARTS = 64
-"""Frames that the header of one request may have."""
+"""Most frames in the header of one request."""
 PATIENCE = 1000
-"""Frames that bring nothing, which a client may send at once. nghttp2 allows as many resets, and as many more in a second."""
+"""The budget of frames that advance no request. nghttp2 allows the same burst of resets, and RENEWED more a second."""
 RENEWED = 33
-"""How many more it may send after each sweep."""
+"""Added to the budget at each sweep."""
 TINY = 1024
-"""Bytes of data for which a client gets nothing in return: it could open its window by one byte again and again."""
+"""A smaller DATA frame earns the client no free window updates. Otherwise it could open its window byte by byte."""
 EARNED = 2
-"""How many more it may send after each answered request."""
+"""Added to the budget for each answered request."""
 
 _HEAD = Struct(">BHBBI")
 """The length of the payload in 24 bits, type, flags, stream."""
 _HEAD_SIZE = 9
 _SIZES = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
-_OF_STREAMS = frozenset({DATA, HEADERS, PRIORITY, RST_STREAM, CONTINUATION})
+_OF_STREAMS = frozenset({DATA, HEADERS, PRIORITY, RST_STREAM})
 _OF_THE_CONNECTION = frozenset({SETTINGS, PING, GOAWAY})
 
 
 class ClientFault(Exception):
-    """The connection has to end."""
+    """A connection error: the client broke the protocol or a limit, and the connection must end."""
 
     def __init__(self, code: int, detail: str) -> None:
         super().__init__(detail)
         self.code = code
-        """For the GOAWAY (RFC 9113 section 7)."""
+        """The error code for the GOAWAY (RFC 9113 section 7)."""
 
 
-class Http2Frame(NamedTuple):
+@dataclass(slots=True)
+class Http2Frame:
     kind: int
     flags: int
     stream: int
     payload: bytes
-    """Of HEADERS: the whole field block, without padding and priority."""
+    """For HEADERS, the whole field block, without padding and priority."""
 
 
 def write(kind: int, payload: bytes | memoryview = b"", stream: int = 0, flags: int = 0) -> bytes:
@@ -77,49 +78,49 @@ class Http2FrameReader:
     """The received bytes of one connection."""
 
     def __init__(self, max_header: int, streams: Container[int]) -> None:
-        """`streams`: those with a request that has no whole answer yet."""
+        """`streams` holds the ids of the streams that are not fully answered yet."""
         self.since = 0.0
-        """When the first byte came of what is not whole."""
+        """When the first byte of the incomplete frame or header arrived."""
         self._data = b""
         self._at = 0  # everything before it was read
-        self._header: Http2Frame | None = None  # a HEADERS frame whose header goes on
+        self._header: Http2Frame | None = None  # a HEADERS frame that awaits its CONTINUATION
         self._parts: list[bytes] = []
         self._block = 0  # bytes of that header
         self._most = 2 * max_header
         self._streams = streams
         self._patience = PATIENCE
-        self._returns = 0  # frames that the client may send because it has got data
+        self._returns = 0  # free WINDOW_UPDATE or PING frames, earned by receiving data
         self._begun = False
 
     def feed(self, data: bytes, now: float) -> None:
-        if not self.unread:
+        rest = self._data[self._at :]
+        if not (rest or self._block):
             self.since = now
-        self._data = self._data[self._at :] + data
-        self._at = 0
+        self._data, self._at = rest + data, 0
 
     @property
     def unread(self) -> int:
-        """Bytes of what is not whole, a header in several frames included."""
+        """Buffered bytes, including the frames of an incomplete header."""
         return self._block + len(self._data) - self._at
 
     def next(self, now: float) -> Http2Frame | None:
-        """The next frame, or a header with all of its frames; None if none is whole. Raises ClientFault."""
-        while len(self._data) - self._at >= _HEAD_SIZE:
-            high, low, kind, flags, stream = _HEAD.unpack_from(self._data, self._at)
+        """The next frame, or a header with all of its frames; None if more bytes are needed. Raises ClientFault."""
+        data = self._data
+        while (start := self._at + _HEAD_SIZE) <= len(data):
+            high, low, kind, flags, stream = _HEAD.unpack_from(data, self._at)
             size = high << 16 | low
             if size > FRAME:
                 raise ClientFault(FRAME_SIZE_ERROR, f"a frame has more than {FRAME} bytes")
-            start = self._at + _HEAD_SIZE
-            if len(self._data) < start + size:
+            if len(data) < start + size:
                 break
             self._at = start + size
-            frame = self._take(Http2Frame(kind, flags, stream & 0x7FFFFFFF, self._data[start : self._at]))
+            frame = self._take(Http2Frame(kind, flags, stream & 0x7FFFFFFF, data[start : self._at]))
             if self._header is None:
                 self.since = now
             if frame is not None:
                 return frame
-        # What was read may be large, and the client silent from now on.
-        self._data, self._at = self._data[self._at :], 0
+        # Release the consumed bytes: they may be many, and the client may now stay silent.
+        self._data, self._at = data[self._at :], 0
         return None
 
     def drop(self) -> None:
@@ -127,35 +128,39 @@ class Http2FrameReader:
         self._header, self._parts, self._block = None, [], 0
 
     def awaits_head(self, now: float) -> float:
-        """For how many seconds a header, or another frame without a body, has been coming. Nothing else can come before its end."""
+        """Seconds for which a header, or any frame other than DATA, has been incomplete. Nothing else can arrive until
+        it ends."""
         kind = self._data[self._at + 3 : self._at + 4]
         return now - self.since if self._header or (self._at < len(self._data) and kind != b"\0") else 0.0
 
     def begun(self, stream: int) -> int:
-        """Bytes of a frame with a part of this stream's body that is not whole."""
+        """The bytes received so far of an incomplete DATA frame of this stream."""
         head = self._data[self._at : self._at + _HEAD_SIZE]
         of_it = head[3:4] == b"\0" and int.from_bytes(head[5:], "big") & 0x7FFFFFFF == stream
         return len(self._data) - self._at if of_it else 0
 
     def sent_data(self, size: int) -> None:
-        """For each frame with data a client may open the window of the stream and that of the connection again."""
+        """Each DATA frame earns the client two window updates: one for the stream, one for the connection."""
         if size >= TINY:
             self._returns += 2
 
     def renew(self, more: int) -> None:
-        self._patience = min(PATIENCE, self._patience + more)
+        if self._patience < PATIENCE:
+            self._patience = min(PATIENCE, self._patience + more)
 
     def disturbed(self, cost: int = 1) -> None:
-        """Raises ClientFault."""
+        """Charge the client's budget. Raises ClientFault when it is used up."""
         self._patience -= cost
         if self._patience < 0:
-            raise ClientFault(ENHANCE_YOUR_CALM, "too many frames bring nothing")
+            raise ClientFault(ENHANCE_YOUR_CALM, "too many frames advance no request")
 
     def _take(self, frame: Http2Frame) -> Http2Frame | None:
-        """None: it is a part of a header."""
+        """Returns None if the frame leaves a header incomplete."""
         kind = frame.kind
-        if (self._header is None) is (kind == CONTINUATION) or (kind == CONTINUATION and not self._continues(frame)):
-            raise ClientFault(PROTOCOL_ERROR, "a header is not whole, or a part of one stands alone")
+        if self._header is not None or kind == CONTINUATION:
+            return self._continue_header(frame)
+        if kind == DATA and frame.stream in self._streams:
+            return frame
         if not (self._begun or kind == SETTINGS):
             raise ClientFault(PROTOCOL_ERROR, "the first frame is not SETTINGS")
         self._begun = True
@@ -163,12 +168,10 @@ class Http2FrameReader:
             raise ClientFault(
                 PROTOCOL_ERROR, "a frame is for the connection and not for a stream, or the other way round"
             )
-        if _SIZES.get(kind, len(frame.payload)) != len(frame.payload):
-            raise ClientFault(FRAME_SIZE_ERROR, "a frame has not the size of its type")
         if kind == HEADERS:
             return self._begin_header(frame)
-        if kind == CONTINUATION:
-            return self._continue_header(frame)
+        if _SIZES.get(kind, len(frame.payload)) != len(frame.payload):
+            raise ClientFault(FRAME_SIZE_ERROR, "a frame has the wrong size for its type")
         if kind in (WINDOW_UPDATE, PING) and self._returns:
             self._returns -= 1
         elif kind not in (DATA, RST_STREAM):
@@ -181,30 +184,29 @@ class Http2FrameReader:
             _check_priority(frame.payload, frame.stream)
         return frame
 
-    def _continues(self, frame: Http2Frame) -> bool:
-        return self._header is not None and self._header.stream == frame.stream
-
     def _begin_header(self, frame: Http2Frame) -> Http2Frame | None:
         if frame.flags & (PADDED | HAS_PRIORITY):
             payload = unpadded(frame)
             if frame.flags & HAS_PRIORITY:
                 _check_priority(payload, frame.stream)
                 payload = payload[5:]
-            frame = frame._replace(payload=payload)
+            frame.payload = payload
         if frame.flags & END_HEADERS:
             return frame
         self._header, self._parts, self._block = frame, [frame.payload], _HEAD_SIZE + len(frame.payload)
         return None
 
     def _continue_header(self, frame: Http2Frame) -> Http2Frame | None:
-        assert self._header is not None
+        whole = self._header
+        if whole is None or frame.kind != CONTINUATION or frame.stream != whole.stream:
+            raise ClientFault(PROTOCOL_ERROR, "a CONTINUATION frame is missing or unexpected")
         self._parts.append(frame.payload)
         self._block += _HEAD_SIZE + len(frame.payload)
         if self._block > self._most or len(self._parts) > PARTS:
             raise ClientFault(ENHANCE_YOUR_CALM, "the header of a request has no end")
         if not frame.flags & END_HEADERS:
             return None
-        whole = self._header._replace(payload=b"".join(self._parts))
+        whole.payload = b"".join(self._parts)
         self._header, self._parts, self._block = None, [], 0
         return whole
 

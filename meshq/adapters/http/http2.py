@@ -1,18 +1,21 @@
-"""One client's connection in HTTP/2 (RFC 9113), from its first frame on. The handler gets the same requests as from connection.py.
+"""One client's connection in HTTP/2 (RFC 9113), from its first frame on. The handler gets the same requests as from
+connection.py.
 
-frames.py cuts what comes into frames, and field_blocks.py reads their headers. What a server has to decide is here:
+frames.py splits the input into frames, and field_blocks.py decodes headers. This module holds the server's policy:
 
-- A body of up to 64 KiB just comes. For a larger one its stream's window opens once there is room for all of it. The
-  connection's own window is always open, so no body holds up another.
-- Requests start after all frames of a turn were read. One that its client has taken back by then costs nothing.
-- Answers take turns, a frame each, as far as the client's windows and its connection take them.
-- A client that takes its answers slowly may ask for more meanwhile. One that takes nothing may not.
-- A malformed request is refused alone. Frames that break the protocol end the connection."""
+- A body of up to 64 KiB fits the initial window. For a larger body, the stream's window opens once there is room for
+  all of it. The connection's own window is always open, so no body holds up another.
+- Requests start after all frames of a turn are read, so a request that the client has reset by then costs nothing.
+- Answers are interleaved frame by frame, as far as the client's windows and the connection allow. The small answers of
+  one turn of the event loop share one write.
+- A client that reads its answers slowly may send more requests meanwhile. A client that reads nothing may not.
+- A malformed request fails only its own stream. Frames that break the protocol end the connection."""
 
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from struct import Struct
 from typing import cast
@@ -27,7 +30,7 @@ from meshq.adapters.http.connection import (
     HttpConnection,
     least_rate,
 )
-from meshq.adapters.http.field_blocks import NO_TABLE, TABLE, FieldDecoder, encode
+from meshq.adapters.http.field_blocks import NO_TABLE, TABLE, FieldDecoder, encode, render_http2
 from meshq.adapters.http.frames import (
     EARNED,
     ENHANCE_YOUR_CALM,
@@ -39,10 +42,10 @@ from meshq.adapters.http.frames import (
 )
 from meshq.adapters.http.reading import check_trailers
 from meshq.adapters.http.request import CHUNKED, MalformedRequest, parse_fields, too_large, with_one_cookie
-from meshq.adapters.http.response import internal_error, refusal, render_fields
+from meshq.adapters.http.response import internal_error, refusal
 from meshq.adapters.http.sockets import end_writing
 from meshq.core.errors import Refused
-from meshq.core.http import Headers, HttpRequest, HttpResponse, only_method
+from meshq.core.http import BaseExchange, Headers, HttpRequest, HttpResponse, only_method
 from meshq.core.sizes import SMALL, Held
 from meshq.ports import Successor
 from meshq.tasks import guarded, nothing, soon
@@ -50,103 +53,66 @@ from meshq.tasks import guarded, nothing, soon
 log = logging.getLogger(__name__)
 
 STREAMS = 100
-"""Unanswered requests of one connection. RFC 9113 section 6.5.2 recommends no fewer."""
+"""Most unanswered requests of one connection. RFC 9113 section 6.5.2 recommends no fewer."""
 WINDOW = 64 * 1024 - 1
-"""Bytes of a body that may come before there is room for it. HTTP/2 begins with it."""
+"""Bytes of a body that may arrive before there is room for it: HTTP/2's initial window size."""
 LARGEST_WINDOW = 2**31 - 1
 ALL_WINDOWS = 1024 * 1024
-"""Bytes of all bodies of a connection that may be on their way."""
+"""The connection's receive window: bytes of all its bodies that may be in transit. The server renews this window
+whenever a quarter is used, so no client can exceed it."""
 UNTAKEN = 4 * PIECE
-"""When a client does not take so many bytes that are written, no more of its frames are read."""
+"""Reading pauses while this many written bytes wait for the client."""
 TURN = 100
-"""Frames that are read, and frames of answers that are written, in one turn of the event loop."""
+"""Most frames read, and most DATA frames written, in one turn of the event loop."""
 LIVED = 1.0
-"""Seconds after which a client may take its request back without being called a nuisance: nobody waits for ever."""
+"""Seconds after which resetting a stream no longer counts as abuse: clients do time out."""
 ENDED = 256
-"""Streams that the server has ended before their clients. So many are remembered."""
+"""How many streams are remembered that the server has reset while the client was still sending."""
 
 _SETTING = Struct(">HI")
 _HEADER_TABLE_SIZE = 1
 _ENABLE_PUSH, _MAX_CONCURRENT_STREAMS, _INITIAL_WINDOW_SIZE, _MAX_FRAME_SIZE, _MAX_HEADER_LIST_SIZE = range(2, 7)
-_CONTINUE = encode([(b":status", b"100")])
+_CONTINUE = encode(100, [], None) or b""
+_AT_ONCE = min(SMALL, FRAME)
+"""Most bytes of an answer that is written as one frame, without being counted as unread."""
 _NOTHING = only_method(b"")
+_NO_REST = memoryview(b"")
 
 
-class _Stream:
+@dataclass(slots=True, eq=False, repr=False)
+class _Stream(BaseExchange):
     """meshq.ports.Exchange for one request."""
 
-    __slots__ = (
-        "_connection",
-        "_hangup",
-        "awaits_room",
-        "before",
-        "begun",
-        "body",
-        "ended",
-        "held",
-        "ident",
-        "length",
-        "moved",
-        "reading",
-        "refusal",
-        "request",
-        "rest",
-        "since",
-        "size",
-        "unread",
-        "window",
-        "yet",
-    )
-
-    def __init__(self, connection: "Http2Connection", ident: int, now: float) -> None:
-        self.ident = ident
-        self.begun = now
-        self.yet = WINDOW  # bytes that the client may send
-        self.window = 0  # bytes of the answer that the client takes
-        self.request = _NOTHING
-        self.refusal: HttpResponse | None = None
-        self.reading = True  # it is not whole, and not refused
-        self.ended = False  # the client has sent everything
-        self.length: int | None = None  # as RequestHead.length
-        self.size = 0  # the most bytes that the body may have
-        self.body = bytearray()
-        self.held: Held | None = None  # the room for a large body
-        self.awaits_room = False
-        self.rest = memoryview(b"")  # what is left to send of the answer
-        self.unread: Held | None = None
-        # What a sweep has found: how far this is, what the connection had brought then, and since when.
-        self.moved = 0
-        self.before = connection.received
-        self.since = now
-        self._connection: Http2Connection | None = connection
-        self._hangup: Callable[[], object] | None = None
+    _connection: "Http2Connection | None"
+    ident: int
+    window: int  # send window, in bytes
+    ended: bool  # the client has sent everything
+    begun: float
+    # At the last sweep: the time, the connection's received bytes, and the stream's progress.
+    since: float
+    before: int
+    moved: int = 0
+    yet: int = WINDOW  # receive window, in bytes
+    request: HttpRequest = _NOTHING
+    refusal: HttpResponse | None = None
+    reading: bool = True  # the request is incomplete and not refused
+    length: int | None = None  # as RequestHead.length
+    size: int = 0  # the most bytes that the body may have
+    body: bytearray = field(default_factory=bytearray)
+    held: Held | None = None  # the room for a large body
+    awaits_room: bool = False
+    rest: memoryview = _NO_REST  # the unsent part of the answer
+    unread: Held | None = None
+    _hangup: Callable[[], object] | None = None
 
     def respond(self, response: HttpResponse) -> None:
         connection, self._connection, self._hangup = self._connection, None, None
         if connection is not None:
             connection.answer(self, response)
 
-    def on_hangup(self, callback: Callable[[], object]) -> None:
-        if self._connection is not None:
-            self._hangup = callback
-
-    def forget_request(self) -> None:
-        self.request = only_method(self.request.method)
-
-    def upgrade(self, protocol: str, successor: Successor) -> bool:
-        return False
-
-    def stream(self, response: HttpResponse, successor: Successor) -> bool:
-        return False
-
-    def hung_up(self) -> None:
-        callback, self._connection, self._hangup = self._hangup, None, None
-        if callback is not None:
-            guarded(callback)
-
 
 class Http2Connection(HttpConnection):
-    """meshq.ports.Successor of a connection.Connection, which has read HTTP2, the beginning."""
+    """The meshq.ports.Successor of a connection.Connection that has read the HTTP/2 preface."""
 
     def __init__(self, server: ConnectionOwner, guest: Guest) -> None:
         self.unread = server.unread
@@ -159,28 +125,29 @@ class Http2Connection(HttpConnection):
         self._port = 0
         self._going = False  # the client was told to send further requests elsewhere
         self._over = False  # nothing is read or answered any more; the client should close
-        self._since = 0.0  # of `_over`; before, of the last end of a request
+        self._since = 0.0  # when `_over` was set; until then, when the last request ended
         self._write_paused = False
         self._read_paused = False
-        self._busy = False  # whoever is at work here writes afterwards
-        self._behind = False  # there may be whole frames, for the next turn
+        self._busy = False  # `_advance` or `_write` is running, and will write the output
+        self._behind = False  # complete frames may be left for the next turn
         self._resting = False  # other connections may write first
         self._streams: dict[int, _Stream] = {}
-        self._due: list[_Stream] = []  # to be handled or refused when the frames of this turn were read
-        self._unsent: deque[_Stream] = deque()  # those with a `rest`
-        self._taken = 0  # bytes of bodies for which the connection's window was not opened again
+        self._due: list[_Stream] = []  # to be handled or refused once the frames of this turn are read
+        self._unsent: deque[_Stream] = deque()  # streams with a `rest`
+        self._taken = 0  # body bytes received since the connection's last WINDOW_UPDATE
         self._frames = Http2FrameReader(server.limits.max_header, self._streams)
         # Over the limit the answer is 431. Far over it, the connection ends.
         self._decoder = FieldDecoder(2 * server.limits.max_header)
         self._last = 0  # the newest stream
-        self._told = LARGEST_WINDOW  # the same, as the client has heard it
-        self._ended: dict[int, None] = {}  # streams of which the client may still send something
-        self._yet = ALL_WINDOWS  # bytes of bodies that the client may send, over all streams
-        self._window = WINDOW  # bytes of answers that the client takes, over all streams
-        self._first_window = WINDOW  # the same of each new stream
+        self._told = LARGEST_WINDOW  # the last stream id announced in a GOAWAY
+        self._ended: dict[int, None] = {}  # reset streams on which the client may still send
+        self._window = WINDOW  # the connection's send window, in bytes
+        self._first_window = WINDOW  # the send window of each new stream
         self._before_header = b""  # NO_TABLE, if the client has to be told
         self._out: list[bytes] = []
-        self.received = 0  # bytes, of everything that the client sends
+        self._out_size = 0  # bytes of the payloads in `_out`
+        self._write_due = False  # the next turn of the event loop writes `_out`
+        self._received = 0  # all bytes received from the client
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -196,10 +163,11 @@ class Http2Connection(HttpConnection):
     def data_received(self, data: bytes) -> None:
         if self._over:
             return
-        self.received += len(data)
-        self._frames.feed(data, self._server.now())
+        self._received += len(data)
+        now = self._server.now()
+        self._frames.feed(data, now)
         if not self._behind:
-            self._advance()
+            self._advance(now)
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -209,7 +177,7 @@ class Http2Connection(HttpConnection):
         if self._behind:
             self._write()
         else:
-            self._advance()  # there may be frames from the time when the client took nothing
+            self._advance(self._server.now())  # frames may have piled up while the client was not reading
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._over = True
@@ -221,17 +189,18 @@ class Http2Connection(HttpConnection):
 
     # --- requests ---------------------------------------------------------------------------------------------------------
 
-    def _advance(self) -> None:
-        """Read some frames, start what is whole, and write once."""
+    def _advance(self, now: float) -> None:
+        """Read some frames, start the complete requests, and write once."""
         self._busy = True
         try:
-            self._behind = self._read_frames()
+            self._behind = self._read_frames(now)
         except ClientFault as fault:
             self._end(fault, fault.code)
         else:
             self._start_due()
         self._busy = False
-        self._write()
+        if self._out or self._unsent or self._going:
+            self._write()
         if self._behind:  # other connections have their turn first
             soon(asyncio.get_running_loop(), self._go_on)
         self._regulate_reading()
@@ -239,11 +208,10 @@ class Http2Connection(HttpConnection):
     def _go_on(self) -> None:
         self._behind = False
         if not (self._over or self._takes_nothing):
-            self._advance()
+            self._advance(self._server.now())
 
-    def _read_frames(self) -> bool:
-        """Returns whether there may be more. Raises ClientFault."""
-        now = self._server.now()
+    def _read_frames(self, now: float) -> bool:
+        """Returns whether more frames may be waiting. Raises ClientFault."""
         for _ in range(TURN):
             frame = self._frames.next(now)
             if frame is None:
@@ -261,7 +229,7 @@ class Http2Connection(HttpConnection):
                 self._take_settings(frame)
             elif frame.kind == frames.PING and not frame.flags & frames.ACK:
                 self._say(frames.PING, frame.payload, flags=frames.ACK)
-            # By a GOAWAY, a client only says that it wants no pushes. Priorities have no effect.
+            # A client's GOAWAY only declines pushes. Priorities have no effect.
         return True
 
     def _check_begun(self, ident: int) -> None:
@@ -269,14 +237,14 @@ class Http2Connection(HttpConnection):
             raise ClientFault(frames.PROTOCOL_ERROR, "a frame is for a request that has not begun")
 
     def _take_header(self, frame: Http2Frame, now: float) -> None:
-        # Also if the request will be refused, because headers of later ones may refer to this one.
+        # Decode even if the request will be refused: later headers may refer to this one.
         fields = self._decoder.decode(frame.payload)
         ident, ended = frame.stream, bool(frame.flags & frames.END_STREAM)
         if ident > self._last and ident % 2:
             self._last = ident
             if self._going or len(self._streams) >= STREAMS:
                 self._frames.disturbed()
-                self._reset(ident, frames.REFUSED_STREAM, ended=ended)  # the client may ask elsewhere, or later
+                self._reset(ident, frames.REFUSED_STREAM, ended=ended)  # the client may retry elsewhere or later
             else:
                 self._open(ident, fields, now, more=not ended)
             return
@@ -289,12 +257,10 @@ class Http2Connection(HttpConnection):
         else:
             over = ident == self._last and (stream is None or stream.ended)
             code = frames.STREAM_CLOSED if over else frames.PROTOCOL_ERROR
-            raise ClientFault(code, "a header begins no request, and ends none")
+            raise ClientFault(code, "a HEADERS frame neither opens a stream nor ends one")
 
     def _open(self, ident: int, fields: Headers, now: float, *, more: bool) -> None:
-        stream = self._streams[ident] = _Stream(self, ident, now)
-        stream.window = self._first_window
-        stream.ended = not more
+        stream = self._streams[ident] = _Stream(self, ident, self._first_window, not more, now, now, self._received)
         try:
             head = parse_fields(fields, more, self._limits)
         except MalformedRequest as fault:
@@ -302,28 +268,27 @@ class Http2Connection(HttpConnection):
             stream.request = only_method(method)
             self._refuse(stream, refusal(fault.status, fault.detail))
             return
-        stream.request = HttpRequest(head.method, head.target, head.headers, None)
-        stream.length = head.length
-        stream.size = self._limits.max_body + 1 if head.length == CHUNKED else head.length or 0
+        method, target, headers, length, _, _, expects_continue = head
+        stream.request = HttpRequest(method, target, headers, None)
+        stream.length = length
+        stream.size = self._limits.max_body + 1 if length == CHUNKED else length or 0
         if not more:
             self._end_request(stream)
-        elif head.expects_continue:
+        elif expects_continue:
             self._say_header(ident, _CONTINUE, end=False)
-        elif head.method == b"CONNECT":  # its client sends nothing before the answer
+        elif method == b"CONNECT":  # its client sends nothing before the answer
             stream.reading = False
             self._due.append(stream)
 
     def _take_data(self, frame: Http2Frame, now: float) -> None:
         size = len(frame.payload)
         data = frames.unpadded(frame)
-        self._yet -= size
         self._taken += size
         stream = self._streams.get(frame.stream)
-        if self._yet < 0 or (stream is not None and not stream.ended and size > stream.yet):
-            raise ClientFault(frames.FLOW_CONTROL_ERROR, "more of a body comes than was asked for")
+        if stream is not None and not stream.ended and size > stream.yet:
+            raise ClientFault(frames.FLOW_CONTROL_ERROR, "a DATA frame exceeds the flow-control window")
         if self._taken >= ALL_WINDOWS // 4:
             self._say(frames.WINDOW_UPDATE, frames.number(self._taken))
-            self._yet += self._taken
             self._taken = 0
         if stream is None or stream.ended:
             self._check_begun(frame.stream)
@@ -355,7 +320,7 @@ class Http2Connection(HttpConnection):
         self._say(frames.WINDOW_UPDATE, frames.number(more), stream.ident)
 
     def _make_room(self, stream: _Stream) -> None:
-        """Let the whole body come, now or when there is room."""
+        """Open the stream's window for the whole body, now or when there is room."""
         if stream.held is not None or stream.awaits_room:
             return
         bodies = self._server.bodies
@@ -377,7 +342,7 @@ class Http2Connection(HttpConnection):
     def _take_trailers(self, stream: _Stream, fields: Headers) -> None:
         if stream.reading and fields:
             try:
-                check_trailers(b"".join([b"%b:%b\r\n" % field for field in fields]))
+                check_trailers(b"".join([b"%b:%b\r\n" % each for each in fields]))
             except MalformedRequest as fault:
                 self._refuse(stream, refusal(fault.status, fault.detail))
 
@@ -386,12 +351,12 @@ class Http2Connection(HttpConnection):
         if not stream.reading:
             return
         if stream.length not in (None, CHUNKED, len(stream.body)):
-            self._refuse(stream, refusal(400, "the body has not as many bytes as Content-Length says"))
+            self._refuse(stream, refusal(400, "the size of the body does not match Content-Length"))
             return
         method, target, headers, _ = stream.request
         body = None if stream.length is None else bytes(stream.body)
         stream.request = HttpRequest(method, target, with_one_cookie(headers), body)
-        if stream.held is not None:  # for a body of unknown size that was the largest one
+        if stream.held is not None:  # a body of unknown size had reserved the maximum
             stream.held = Held(self._server.bodies, len(stream.body), self.client)
         stream.body = bytearray()
         stream.reading = False
@@ -412,7 +377,7 @@ class Http2Connection(HttpConnection):
         if not frame.stream:
             self._window += more
             if not more or self._window > LARGEST_WINDOW:
-                raise ClientFault(code, "a window opens by nothing, or too far")
+                raise ClientFault(code, "a WINDOW_UPDATE is zero or overflows the window")
             return
         self._check_begun(frame.stream)
         stream = self._streams.get(frame.stream)
@@ -423,8 +388,8 @@ class Http2Connection(HttpConnection):
                 self._reset(stream.ident, code, ended=stream.ended)
 
     def _take_settings(self, frame: Http2Frame) -> None:
-        """Answers have no longer frames than any client takes, and no dynamic table. Still, a client has
-        to be told that its table is as small as it wants."""
+        """Answers use the smallest frame size and no dynamic table, so those settings need no action. But a client that
+        shrinks its table must still get a table size update."""
         if len(frame.payload) % _SETTING.size or (frame.flags & frames.ACK and frame.payload):
             raise ClientFault(frames.FRAME_SIZE_ERROR, "SETTINGS has a wrong size")
         if frame.flags & frames.ACK:
@@ -435,7 +400,7 @@ class Http2Connection(HttpConnection):
             elif setting == _HEADER_TABLE_SIZE and value < TABLE:
                 self._before_header = NO_TABLE
             elif (setting == _ENABLE_PUSH and value > 1) or (setting == _MAX_FRAME_SIZE and not FRAME <= value < 2**24):
-                raise ClientFault(frames.PROTOCOL_ERROR, "a setting has a value that it cannot have")
+                raise ClientFault(frames.PROTOCOL_ERROR, "a setting has an invalid value")
         self._say(frames.SETTINGS, flags=frames.ACK)
 
     def _resize_windows(self, size: int) -> None:
@@ -446,7 +411,7 @@ class Http2Connection(HttpConnection):
             raise ClientFault(frames.FLOW_CONTROL_ERROR, "a window opens too far")
 
     def _reset(self, ident: int, code: int, *, ended: bool = False) -> None:
-        """`ended`: the client sends nothing more of this stream."""
+        """`ended`: the client sends nothing more on this stream."""
         self._say(frames.RST_STREAM, frames.number(code), ident)
         if not ended:
             self._ended[ident] = None
@@ -454,12 +419,12 @@ class Http2Connection(HttpConnection):
                 del self._ended[next(iter(self._ended))]
 
     def _hear_end(self, frame: Http2Frame) -> None:
-        """The rest of a request that nobody wants."""
+        """Discard a frame of a stream that the server has reset."""
         if frame.flags & frames.END_STREAM:
             del self._ended[frame.stream]
 
     def _refuse(self, stream: _Stream, response: HttpResponse) -> None:
-        """Answer a request that is not whole, when the frames of this turn were read."""
+        """Refuse an incomplete request, once the frames of this turn are read."""
         stream.reading = False
         stream.refusal = response
         stream.body = bytearray()
@@ -470,7 +435,7 @@ class Http2Connection(HttpConnection):
         due, self._due = self._due, []
         for stream in due:
             if self._streams.get(stream.ident) is not stream:
-                continue  # taken back
+                continue  # reset by the client
             try:
                 if stream.refusal is None:
                     self._handler(stream)
@@ -484,7 +449,7 @@ class Http2Connection(HttpConnection):
 
     @property
     def _takes_nothing(self) -> bool:
-        """A client that is only slow has less to take, because its answers wait in `_unsent`."""
+        """A client that is merely slow stays below UNTAKEN, because its answers wait in `_unsent`."""
         return self._write_paused and self._transport.get_write_buffer_size() >= UNTAKEN
 
     def _regulate_reading(self) -> None:
@@ -502,22 +467,34 @@ class Http2Connection(HttpConnection):
 
     def answer(self, stream: _Stream, response: HttpResponse) -> None:
         at_once = 0
-        if not self._unsent and not self._write_paused:
-            at_once = min(SMALL, stream.window, self._window)
-        if len(response.body) > at_once:
+        if not self._unsent and not self._write_paused and self._out_size < FRAME:
+            at_once = min(_AT_ONCE, stream.window, self._window)
+        fits = len(response.body) <= at_once
+        if not fits:
             response, stream.unread = self.unread.take(stream.request, response, self)
-        fields, body = render_fields(response, stream.request.method)
+        block, body = render_http2(response, stream.request.method)
         stream.request, stream.held = _NOTHING, None  # because the answer may wait for its client
-        self._say_header(stream.ident, encode(fields), end=not body)
-        if body:
+        self._say_header(stream.ident, block, end=not body)
+        if not body:
+            self._finish(stream)
+        elif fits and len(body) <= at_once:  # an error may have replaced the body
+            self._say_data(stream, body, last=True)
+        else:
             stream.rest = memoryview(body)
             self._unsent.append(stream)
-        else:
-            self._finish(stream)
+        # A small answer waits for the end of the turn, but only if another answer may share its write.
+        if self._unsent or self._out_size >= FRAME or not self._streams:
+            self._write()
+        elif not (self._write_due or self._busy):
+            self._write_due = True
+            self._server.soon(self._write_when_due)
+
+    def _write_when_due(self) -> None:
+        self._write_due = False
         self._write()
 
     def _write(self) -> None:
-        """Write what h2 has for the client, and as much of the answers as it takes."""
+        """Write the frames that are ready, and as much of the answers as the windows and the transport allow."""
         if self._busy:
             return
         self._busy = True
@@ -531,14 +508,9 @@ class Http2Connection(HttpConnection):
                 continue
             stuck = 0
             piece, stream.rest = stream.rest[:size], stream.rest[size:]
-            stream.window -= len(piece)
-            self._window -= len(piece)
-            self._say(frames.DATA, piece, stream.ident, 0 if stream.rest else frames.END_STREAM)
-            self._frames.sent_data(len(piece))
+            self._say_data(stream, piece, last=not stream.rest)
             if stream.rest:
                 self._unsent.append(stream)
-            else:
-                self._finish(stream)
             sent += 1
             if sent % (PIECE // FRAME) == 0:
                 self._pass_on()
@@ -555,8 +527,18 @@ class Http2Connection(HttpConnection):
         self._write()
 
     def _say(self, kind: int, payload: bytes | memoryview = b"", ident: int = 0, flags: int = 0) -> None:
-        """Whoever calls this writes afterwards."""
+        """Queue a frame. The caller must write it afterwards."""
         self._out.append(frames.write(kind, payload, ident, flags))
+        self._out_size += len(payload)
+
+    def _say_data(self, stream: _Stream, piece: bytes | memoryview, *, last: bool) -> None:
+        size = len(piece)
+        stream.window -= size
+        self._window -= size
+        self._say(frames.DATA, piece, stream.ident, frames.END_STREAM if last else 0)
+        self._frames.sent_data(size)
+        if last:
+            self._finish(stream)
 
     def _say_header(self, ident: int, block: bytes, *, end: bool) -> None:
         block, self._before_header = self._before_header + block, b""
@@ -567,23 +549,25 @@ class Http2Connection(HttpConnection):
         self._say(kind, block, ident, flags | frames.END_HEADERS)
 
     def _pass_on(self) -> None:
-        if self._out and not self._transport.is_closing():
-            self._transport.write(b"".join(self._out))
-        self._out.clear()
+        if self._out:
+            if not self._transport.is_closing():
+                self._transport.write(b"".join(self._out))
+            self._out.clear()
+            self._out_size = 0
 
     def _finish(self, stream: _Stream) -> None:
-        """The whole answer is on its way."""
+        """Close a stream whose whole answer is queued."""
         if not stream.ended:  # the rest of the request is not wanted
             self._reset(stream.ident, frames.NO_ERROR)
         self._frames.renew(EARNED)
         self._forget(stream)
 
     def _drop(self, stream: _Stream) -> None:
-        """The client gets no answer, or not the rest of it."""
+        """Abandon a stream: the client gets no answer, or only part of it."""
         if stream.rest:
             self._unsent.remove(stream)
         self._forget(stream)
-        stream.hung_up()
+        guarded(stream.hung_up)
 
     def _forget(self, stream: _Stream) -> None:
         del self._streams[stream.ident]
@@ -597,7 +581,7 @@ class Http2Connection(HttpConnection):
         return self._transport.get_write_buffer_size() + sum(len(stream.rest) for stream in self._unsent)
 
     def cut_off(self) -> None:
-        """Other requests of this client go on."""
+        """Reset the streams with unsent answers. The client's other requests continue."""
         for stream in list(self._unsent):
             self._cut(stream)
 
@@ -609,7 +593,8 @@ class Http2Connection(HttpConnection):
     # --- the end ----------------------------------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """Answer the requests that have come. The client sends others elsewhere, because it knows that nobody has seen them."""
+        """Send GOAWAY and answer the requests already received. The client knows that later ones were not processed,
+        and can retry them elsewhere."""
         if self._going or self._over:
             return
         self._going = True
@@ -617,12 +602,12 @@ class Http2Connection(HttpConnection):
         self._write()
 
     def _say_goodbye(self, code: int) -> None:
-        self._told = min(self._told, self._last)  # later ones were refused, and the client may have asked elsewhere
+        self._told = min(self._told, self._last)  # later streams were refused, and may have been retried
         self._say(frames.GOAWAY, frames.number(self._told) + frames.number(code))
 
     def _end(self, why: object, code: int | None = None) -> None:
-        """The client has its last answer, or a GOAWAY, and should close. A close from here while it still sends would be a reset,
-        and could cost it what it has not read."""
+        """End the connection, and wait for the client to close it. Closing while the client still sends would cause a
+        TCP reset, and the client could lose data that it has not read yet."""
         log.debug("port %d: an HTTP/2 connection ends: %s", self._port, why)
         if code is not None:
             self._say_goodbye(code)
@@ -634,7 +619,7 @@ class Http2Connection(HttpConnection):
         end_writing(self._transport)
 
     def _forsake(self) -> None:
-        """Nobody will read the remaining answers."""
+        """Hang up on the remaining streams: their answers will not be read."""
         streams = list(self._streams.values())
         self._streams.clear()
         self._due.clear()
@@ -643,13 +628,14 @@ class Http2Connection(HttpConnection):
         self.unread.recipients.pop(self, None)
         for stream in streams:
             stream.unread = None
-            stream.hung_up()
+            guarded(stream.hung_up)
 
     def abort(self) -> None:
+        self._pass_on()  # the answers of this turn
         self._transport.abort()
 
     def sweep(self, now: float) -> None:
-        """Check the time limits."""
+        """Enforce the time limits."""
         limits = self._limits
         self._frames.renew(RENEWED)
         if self._over:
@@ -677,13 +663,13 @@ class Http2Connection(HttpConnection):
             least = least_rate(self._server, 0 if stream.held is None else stream.size)
             slow = came - stream.moved < waited * least
             if slow and least <= self._limits.body_rate:
-                # Bodies of one connection come by turns, a frame each. Together they may be fast enough.
+                # The bodies of one connection are interleaved. Together they may be fast enough.
                 bodies = sum(each.reading for each in self._streams.values())
-                slow = self.received - stream.before < waited * least * bodies
+                slow = self._received - stream.before < waited * least * bodies
             if slow:
                 self._refuse(stream, refusal(408, f"the body came slower than {least:.0f} bytes a second"))
                 return
-        stream.moved, stream.before, stream.since = came, self.received, now
+        stream.moved, stream.before, stream.since = came, self._received, now
 
     def _check_reader(self, stream: _Stream, now: float) -> None:
         sent = -len(stream.rest)
@@ -710,5 +696,5 @@ class Http2Connection(HttpConnection):
                 self._refuse(stream, CROWDED.as_response())
         if self._due:
             self._start_due()
-        else:  # it is a header that comes slowly
+        else:  # the slow part is a header
             self._end(CROWDED.detail, ENHANCE_YOUR_CALM)

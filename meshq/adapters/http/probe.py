@@ -1,4 +1,4 @@
-"""One request to a server, over a connection of its own; and the probe of the app."""
+"""Single requests over a connection of their own, and the app's health probe."""
 
 import asyncio
 from functools import partial
@@ -23,8 +23,8 @@ async def probe(
     port: int, path: str, timeout: float, host: str = "", token: str = "", beside: Client | None = None
 ) -> ProbeResult:
     """Ask the app at `port` of this machine. With a `path`, GET must answer 2xx or 3xx; without one, the app only has
-    to accept a TCP connection. `host` is the Host header, by default `localhost:<port>`. The app knows its sidecar by
-    `token`. `beside` is another client of the app, whose idle connections make way."""
+    to accept a TCP connection. `host` is the Host header, by default `localhost:<port>`. `token` identifies the sidecar
+    to the app. For `beside`, see Client."""
     if not path:
         return await _probe_tcp(port, timeout)
     headers = [

@@ -1,5 +1,5 @@
-"""The PROXY protocol, versions 1 and 2 (haproxy.org, proxy-protocol.txt). A load balancer that passes on connections unread
-says at their beginning who the client is."""
+"""The PROXY protocol, versions 1 and 2 (haproxy.org, proxy-protocol.txt). A TCP load balancer sends the client's
+address at the start of each connection."""
 
 import asyncio
 import socket
@@ -9,13 +9,13 @@ from meshq.tasks import settle
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 LONGEST_LINE = 107
-"""Bytes of a header of version 1."""
+"""Most bytes of a version 1 header."""
 LONGEST = 4096
-"""Bytes of one of version 2, which may have more in it than the addresses."""
+"""Most bytes of a version 2 header, which may carry more than the addresses."""
 
 
 async def read_header(sock: socket.socket) -> bytes:
-    """Take the header off the connection, and not a byte more. Raises ValueError, OSError."""
+    """Read the header from the socket, and not a byte more. Raises ValueError, OSError."""
     header = b""
     while (size := whole_size(header)) is None or len(header) < size:
         await _readable(sock)
@@ -37,7 +37,8 @@ async def _readable(sock: socket.socket) -> None:
 
 
 def whole_size(begun: bytes) -> int | None:
-    """The size of a header that begins like this, or None if that is not known yet. Raises ValueError if none does."""
+    """The size of the header that starts with `begun`, or None if that is not known yet. Raises ValueError if no header
+    starts that way."""
     size = None
     if begun.startswith(SIGNATURE):
         size = 16 + int.from_bytes(begun[14:16], "big") if len(begun) >= 16 else None
@@ -54,7 +55,8 @@ def whole_size(begun: bytes) -> int | None:
 
 
 def client_address(header: bytes) -> str | None:
-    """None: the load balancer speaks for itself (a health check), or does not say who the client is. Raises ValueError."""
+    """The client's address; None for the load balancer's own connection (a health check), or if the header names no
+    client. Raises ValueError."""
     if not header.startswith(SIGNATURE):
         match header[:-2].decode("ascii").split(" "):
             case ["PROXY", "UNKNOWN", *_]:

@@ -1,9 +1,8 @@
-"""Makes whole requests out of received bytes, one at a time and on demand. It does no I/O.
+"""Assembles requests from received bytes, one at a time and on demand, without I/O.
 
 Chunked bodies must follow RFC 9112 section 7.1 exactly."""
 
 import re
-from typing import NamedTuple
 
 from meshq.adapters.http.request import (
     BAD_BYTE,
@@ -16,17 +15,17 @@ from meshq.adapters.http.request import (
     parse_head,
     too_large,
 )
-from meshq.core.http import HttpRequest
+from meshq.core.http import TOKEN
 
 MAX_CHUNK_LINE = 1024
-"""Bytes of a chunk's size and extensions. Nobody uses extensions, but some proxies add short ones."""
+"""Most bytes of a chunk's size and extensions. Extensions are rare, but some proxies add short ones."""
 MAX_EXTENSIONS = 16 * 1024
-"""Bytes of all extensions in a body. Without this limit a short body could cost any amount of reading."""
+"""Most bytes of all extensions in a body. Without this limit a short body could cost any amount of reading."""
 
 _TEXT = rb"[\t\x20-\x7e\x80-\xff]*"
 _SIZE_LINE = re.compile(rb"([0-9a-fA-F]{1,15})((?:;" + _TEXT + rb")?)\r\n")
 _SIZE_LINE_BEGUN = re.compile(rb"(?:[0-9a-fA-F]{1,15}(?:;" + _TEXT + rb")?\r?)?\Z")
-_TRAILERS = re.compile(rb"(?:[!#$%&'*+\-.^_`|~0-9A-Za-z]+:" + _TEXT + rb"\r\n)+")
+_TRAILERS = re.compile(rb"(?:" + TOKEN + rb":" + _TEXT + rb"\r\n)+")
 _FRAMING_TRAILER = re.compile(
     rb"^(?:content-length|transfer-encoding|host|connection|expect):", re.IGNORECASE | re.MULTILINE
 )
@@ -125,15 +124,6 @@ class ChunkedBody:
         return end + 4
 
 
-class Incoming(NamedTuple):
-    """A whole request, with the facts that its connection needs."""
-
-    request: HttpRequest
-    minor: int
-    """HTTP/1.<minor>."""
-    keep_alive: bool
-
-
 class RequestReader:
     """The received bytes of one connection, and the request that is being read."""
 
@@ -174,7 +164,7 @@ class RequestReader:
 
     @property
     def received(self) -> int:
-        """The bytes of the body being read that have come."""
+        """The bytes received so far of the body being read."""
         return len(self._body if self._chunked is None else self._chunked.body)
 
     @property
@@ -184,8 +174,9 @@ class RequestReader:
             return False
         return not (self.unread or self._body or (self._chunked is not None and self._chunked.begun))
 
-    def next(self) -> Incoming | None:
-        """The next request; None if more bytes are needed. After MalformedRequest, do not call it again."""
+    def next(self) -> tuple[RequestHead, bytes | None] | None:
+        """The head and the body of the next request; None if more bytes are needed. After MalformedRequest, do not call
+        this again."""
         while self._head is None:
             if not self.unread:
                 return None
@@ -210,7 +201,8 @@ class RequestReader:
         return self._whole(self._head, body)
 
     def begins(self, text: bytes) -> bool | None:
-        """Whether the unread bytes begin with `text`, which is then taken off. None: too few have come to say so."""
+        """Whether the unread bytes begin with `text`, which is then consumed. None if too few bytes have arrived to
+        tell."""
         begun = self._data[self._position : self._position + len(text)]
         if begun == text:
             self._position += len(text)
@@ -232,12 +224,12 @@ class RequestReader:
         self._head = self._chunked = None
         return count
 
-    def _whole(self, head: RequestHead, body: bytes | None) -> Incoming:
+    def _whole(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
-            self._data, self._position = b"", 0  # it would hold the request a second time until the next one
+            self._data, self._position = b"", 0  # or the buffer would keep a second copy of the request
         self._head = self._chunked = None
         self._blank_seen = False
-        return Incoming(HttpRequest(head.method, head.target, head.headers, body), head.minor, head.keep_alive)
+        return head, body
 
     def _take_head(self) -> RequestHead | None:
         start = self._position

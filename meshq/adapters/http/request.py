@@ -1,7 +1,7 @@
 """Parses the head of a request, strictly and without I/O.
 
-Request smuggling needs two parsers that disagree. So this one accepts nothing doubtful: the grammar of RFC 9112 holds
-to the letter (CRLF only, no folded lines, one length), and a refusal names the broken rule.
+Request smuggling needs two parsers that disagree. So this parser accepts nothing ambiguous: the grammar of RFC 9112
+holds to the letter (CRLF only, no folded lines, one length), and a refusal names the broken rule.
 
 httptools (llhttp in its strict mode) splits the fields. It refuses bare CR and LF, folded lines, control bytes, invalid
 names, whitespace before the colon and invalid Content-Lengths. But it does not tell where a message ends, and accepts
@@ -22,7 +22,7 @@ CHUNKED = -1
 HEAD_END = b"\r\n\r\n"
 
 OF_HTTP1 = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
-"""Fields that have no place in HTTP/2 (RFC 9113 section 8.2.2)."""
+"""Connection-specific fields, which HTTP/2 forbids (RFC 9113 section 8.2.2)."""
 
 _REQUEST_LINE = re.compile(rb"(" + TOKEN + rb") (" + VISIBLE + rb"+) HTTP/1\.([01])\r\n")
 _ANY_LINE = b"GET / HTTP/1.1\r\n"
@@ -34,11 +34,11 @@ _ABSOLUTE = re.compile(rb"(https?)://([^/?]+)(?:[/?].*)?", re.IGNORECASE)
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
 _NOT_IN_HTTP2 = OF_HTTP1 | {b"te"}
 _LOOKED_AT = frozenset({b"host", b"content-length", b"expect"})
-_SPACES = frozenset({b" ", b"\t"})
+_SPACES = frozenset(b" \t")
 _TARGET = re.compile(VISIBLE + rb"+")
 _TOKEN_ONLY = re.compile(TOKEN)
 _CONTENT_LENGTH = re.compile(rb"[0-9]{1,18}")
-# No rest of a line can make these valid. A CR at the very end may still get its LF.
+# Bytes that are invalid whatever follows. A CR at the very end may still get its LF.
 BAD_BYTE = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
@@ -47,29 +47,29 @@ class Limits:
     """The limits of one server for its clients, in bytes and seconds. Times are checked every `sweep_interval`."""
 
     max_body: int = 4 * 1024 * 1024
-    """Of one request's body, without its transfer coding. Above: 413."""
+    """The size of one request's body, without its transfer coding. Above: 413."""
     max_bodies: int = 64 * 1024 * 1024
-    """Of all large bodies of unanswered requests together. If there is no room, the next body waits. Answers that
-    clients have not read yet have the same limit of their own."""
+    """The total size of the large bodies of unanswered requests. If there is no room, the next body waits. Answers that
+    clients have not read yet have a separate limit of the same size."""
     max_header: int = 64 * 1024
-    """Of the request line (above: 414), of all header fields together, and of all trailers (above: 431)."""
+    """The size of the request line (above: 414), of all header fields together, and of all trailers (above: 431)."""
     max_headers: int = 128
     """Header fields of one request. Above: 431."""
     header_timeout: float = 10.0
     """From the first byte of a request to the end of its head. Later: 408."""
     body_rate: int = 1024
-    """Bytes per second that a body must bring on average, over each `body_grace`. Below: 408. A large body must bring more
-    while others wait for room, if clients are not trusted."""
+    """The least rate of a body in bytes per second, averaged over each `body_grace`. Below: 408. If clients are not
+    trusted, a large body must arrive faster while others wait for room."""
     body_grace: float = 5.0
     """No body is cut off before this time."""
     idle_timeout: float = 60.0
     """For a connection without a request, and for a client that does not read its answer."""
     max_connections: int = 10_000
-    """Open at once over all listeners, and never more than half of the files that the process may open. One more closes
-    the oldest unused connection; if none is unused, it gets a 503."""
+    """Connections open at once over all listeners, capped at half of the process's file limit. A further connection
+    evicts an unused one, or one of a client that holds far more than others; failing that, it gets a 503."""
     max_unfinished: int | None = None
-    """Of all requests together that come slowly, in bytes: those that have lain here for two sweeps and have no room.
-    Above: the largest get a 503. None: clients are trusted."""
+    """The total size of slowly arriving requests: those that have been incomplete for two sweeps and hold no room in
+    `max_bodies`. Above: the largest get a 503. None: clients are trusted."""
     max_pipelined: int = 32
     """Unanswered requests of one connection. At this number, no more are read."""
     sweep_interval: float = 1.0
@@ -118,7 +118,7 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
     # Every field begins after a CRLF: below, httptools refuses all other line breaks.
     lower = raw.lower()
     _check_size(raw, lower.count(b"\r\n") - 2, line.end(), limits)
-    _check_target(method, target, _host(lower, minor))
+    _check_target(method, target, _check_host(_values(lower, b"\r\nhost:"), minor))
     length = _length(lower, minor, limits)
     fields = _Fields()
     try:
@@ -147,29 +147,10 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
 
 
 def parse_fields(fields: Headers, more: bool, limits: Limits) -> RequestHead:
-    """Check the header of an HTTP/2 request (RFC 9113 section 8.3) by the rules of `parse_head`, and return it as one of HTTP/1.1.
+    """Check the header of an HTTP/2 request (RFC 9113 section 8.3) by the rules of `parse_head`, and return it as an
+    HTTP/1.1 head.
     `more`: a body follows. Raises MalformedRequest."""
-    pseudo: dict[bytes, bytes] = {}
-    others: Headers = []
-    for field in fields:
-        name, value = field
-        if name[:1] == b":":
-            if others or name in pseudo or name not in _PSEUDO:
-                raise MalformedRequest(400, f"the field {_shown(name)} is unknown, there twice, or behind others")
-            pseudo[name] = value
-        elif name in _NOT_IN_HTTP2 and (name != b"te" or value.lower() != b"trailers"):
-            raise MalformedRequest(400, f"the field {_shown(name)} has no place in HTTP/2, or not with this value")
-        elif value[:1] in _SPACES or value[-1:] in _SPACES:
-            raise MalformedRequest(400, f"the field {_shown(name)} has a space around its value")
-        else:
-            others.append(field)
-    names = [name for name, _ in others]
-    joined = b":".join(names)
-    if others and (not are_names(names) or joined != joined.lower()):
-        raise MalformedRequest(400, "the name of a header field is malformed, too long, or has a capital letter")
-    values = b"".join([value for _, value in fields])
-    if controls(values):
-        raise MalformedRequest(400, "a header field has a control character")
+    pseudo, others, framing, size = _sort_fields(fields)
     method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
     scheme, authority = pseudo.get(b":scheme", b"").lower(), pseudo.get(b":authority")
     if method == b"CONNECT":
@@ -180,46 +161,83 @@ def parse_fields(fields: Headers, more: bool, limits: Limits) -> RequestHead:
         raise MalformedRequest(400, "a request needs :method, :scheme and :path, or CONNECT and :authority alone")
     if len(method) + len(target) > limits.max_header:
         raise MalformedRequest(414, f"the request line is longer than {limits.max_header} bytes")
-    count = len(others) - max(0, names.count(b"cookie") - 1)  # browsers send each cookie apart
-    if count > limits.max_headers or len(joined) + len(values) - len(target) > limits.max_header:
+    count = len(others)
+    if count > limits.max_headers:  # browsers send each cookie as a field of its own
+        count -= max(0, sum(name == b"cookie" for name, _ in others) - 1)
+    if count > limits.max_headers or size - len(target) > limits.max_header:
         raise MalformedRequest(
             431, f"there are over {limits.max_headers} header fields, or over {limits.max_header} bytes"
         )
     if not _TOKEN_ONLY.fullmatch(method) or not _TARGET.fullmatch(target):
         raise MalformedRequest(400, f"the method {_shown(method)} or the target {_shown(target)} is malformed")
+    hosts = framing.get(b"host", [])
     if authority is not None:
-        others = _with_host(authority, scheme, others)
-    lower = [(name, value.lower()) for name, value in others if name in _LOOKED_AT]
-    _check_target(method, target, _check_host([value for name, value in lower if name == b"host"], 1))
-    length = _check_lengths([value for name, value in lower if name == b"content-length"], limits)
+        others, hosts = _with_host(authority, scheme, others, hosts), [authority.lower()]
+    _check_target(method, target, _check_host(hosts, 1))
+    length = _check_lengths(framing.get(b"content-length", []), limits)
     if length and not more:
         raise MalformedRequest(400, "the request ends before its body")
     if length is None and more and method != b"CONNECT":
         length = CHUNKED
         others.append((b"transfer-encoding", b"chunked"))
-    expects = _check_expectations([value for name, value in lower if name == b"expect"])
+    expects = b"expect" in framing and _check_expectations(framing[b"expect"])
     return RequestHead(method, target, others, length, 1, method != b"CONNECT", expects and bool(length))
 
 
+def _sort_fields(fields: Headers) -> tuple[dict[bytes, bytes], Headers, dict[bytes, list[bytes]], int]:
+    """The pseudo-fields by name; the other fields; the lower-case values of those in _LOOKED_AT by name; and the bytes
+    of all values and of the other fields' names. Raises MalformedRequest."""
+    pseudo: dict[bytes, bytes] = {}
+    others: Headers = []
+    framing: dict[bytes, list[bytes]] = {}
+    names, values = [], []
+    for field in fields:
+        name, value = field
+        values.append(value)
+        if name in _PSEUDO and not others and name not in pseudo:
+            pseudo[name] = value
+            continue
+        if name[:1] == b":":
+            raise MalformedRequest(400, f"the field {_shown(name)} is unknown, repeated, or out of order")
+        if name in _NOT_IN_HTTP2 and (name != b"te" or value.lower() != b"trailers"):
+            raise MalformedRequest(400, f"the field {_shown(name)} has no place in HTTP/2, or not with this value")
+        if value and (value[0] in _SPACES or value[-1] in _SPACES):
+            raise MalformedRequest(400, f"the field {_shown(name)} has a space around its value")
+        if name in _LOOKED_AT:
+            framing.setdefault(name, []).append(value.lower())
+        others.append(field)
+        names.append(name)
+    all_names, all_values = b":".join(names), b"".join(values)
+    if not are_names(names) or all_names != all_names.lower():
+        raise MalformedRequest(400, "the name of a header field is malformed, too long, or has a capital letter")
+    if controls(all_values):
+        raise MalformedRequest(400, "a header field has a control character")
+    return pseudo, others, framing, len(all_names) + len(all_values)
+
+
 def with_one_cookie(fields: Headers) -> Headers:
-    """HTTP/2 clients may send the cookies apart (RFC 9113 section 8.2.3). Join them in whole requests only: a few bytes can name a
-    large cookie again and again, and as long as it is not joined, it is in memory once."""
+    """Join the cookie fields, which HTTP/2 clients may split (RFC 9113 section 8.2.3). Call this only for complete
+    requests: a few HPACK bytes can repeat a large cookie many times, and until the join all repeats share one copy."""
     cookies = [value for name, value in fields if name == b"cookie"]
     if len(cookies) < 2:
         return fields
     return [*[field for field in fields if field[0] != b"cookie"], (b"cookie", b"; ".join(cookies))]
 
 
-def _with_host(authority: bytes, scheme: bytes, fields: Headers) -> Headers:
-    hosts = [_without_default_port(value.lower(), scheme) for name, value in fields if name == b"host"]
-    if hosts and hosts != [_without_default_port(authority.lower(), scheme)]:
-        raise MalformedRequest(400, f"the Host header is not :authority, {_shown(authority)}")
-    return [(b"host", authority), *[field for field in fields if field[0] != b"host"]]
+def _with_host(authority: bytes, scheme: bytes, fields: Headers, hosts: list[bytes]) -> Headers:
+    """`hosts`: the lower-case values of the Host fields."""
+    if hosts:
+        if [_without_default_port(host, scheme) for host in hosts] != [
+            _without_default_port(authority.lower(), scheme)
+        ]:
+            raise MalformedRequest(400, f"the Host header is not :authority, {_shown(authority)}")
+        fields = [field for field in fields if field[0] != b"host"]
+    return [(b"host", authority), *fields]
 
 
 def check_partial(data: bytes, checked: int, limits: Limits) -> None:
-    """Refuse early, before the timeout, if this cannot become a request. `data` is an incomplete head, whose first
-    `checked` bytes were checked before. Raises MalformedRequest."""
+    """Refuse without waiting for the timeout if `data` cannot become a valid request. `data` is an incomplete head,
+    whose first `checked` bytes were checked before. Raises MalformedRequest."""
     if _TOKEN_ONLY.match(data) is None:
         raise MalformedRequest(400, f"a request begins with its method, not with the byte 0x{data[0]:02x}")
     bad = BAD_BYTE.search(data, max(0, checked - 1))
@@ -254,10 +272,6 @@ def _check_size(raw: bytes, count: int, line_end: int, limits: Limits) -> None:
         raise MalformedRequest(431, f"the header fields are over {limits.max_header} bytes together")
     if len(raw) > MAX_NAME and any(field.find(b":") > MAX_NAME for field in raw[line_end:].split(b"\r\n")):
         raise MalformedRequest(431, f"a header field has a name of more than {MAX_NAME} bytes")
-
-
-def _host(lower: bytes, minor: int) -> bytes | None:
-    return _check_host(_values(lower, b"\r\nhost:"), minor)
 
 
 def _check_host(hosts: list[bytes], minor: int) -> bytes | None:

@@ -1,7 +1,7 @@
 """Reads the app's responses and writes the server's own, without I/O.
 
 Reading forgives an app's mistakes if they do no harm on a connection that only this sidecar uses: a Content-Length
-twice or beside chunked, LF without CR. It is strict if one response could not be told from the next.
+twice or beside chunked, LF without CR. It is strict wherever the boundary between two responses would be in doubt.
 
 The server always writes the framing of a response itself, whatever the handler's headers say. A header that could end
 early and begin a second response is never written; the client gets a 502 instead."""
@@ -12,7 +12,6 @@ from http import HTTPStatus
 
 import httptools
 
-from meshq.adapters.http.request import OF_HTTP1
 from meshq.core.errors import TABLE, Code, Problem
 from meshq.core.http import (
     MAX_NAME,
@@ -29,6 +28,7 @@ from meshq.core.http import (
 MAX_HEADERS = 256
 
 _FRAMING = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
+_LOST_WITH_BODY = frozenset({b"content-type", b"content-encoding", b"content-digest"})
 _SAME_LENGTH = re.compile(
     rb"(?is)(\ncontent-length:[ \t]*(\d+)[ \t]*\r?\n(?:.*?\n)??)content-length:[ \t]*\2[ \t]*\r?\n"
 )
@@ -60,7 +60,7 @@ class ResponseReader:
         self._clear()
 
     def expect(self, method: bytes) -> None:
-        """The next response is to a request with this method."""
+        """Prepare for the response to a request with this method."""
         self.outcome = None
         self.begun = self.headers_complete = self.reusable = False
         self.idle_seconds = None
@@ -122,6 +122,16 @@ class ResponseReader:
         else:
             self.outcome = Failed(Failure.BROKEN, "the app closed the connection without a response")
 
+    def at_reset(self) -> None:
+        """The app reset the connection of a request with a large body. A refusal (4xx) then counts without its body.
+
+        An app that closes with unread bytes resets the connection, and its kernel discards the part of the response
+        that it has not sent yet (RFC 9112 section 9.6)."""
+        if self.outcome is None and self.headers_complete and 400 <= self.status < 500:
+            self._headers = [field for field in self._headers if field[0].lower() not in _LOST_WITH_BODY]
+            self._body = b""
+            self._complete()
+
     def on_message_begin(self) -> None:
         if self.outcome is not None:
             raise _Stop  # a second response to one request
@@ -136,9 +146,15 @@ class ResponseReader:
         value = value.rstrip(b" \t")
         if lower in _FRAMING:
             self._note_framing(lower, value)
-            if lower != b"content-length":
+            if lower != b"content-length" or not (self._head_only or self._is_not_modified):
                 return
         self._headers.append((name, value))
+
+    @property
+    def _is_not_modified(self) -> bool:
+        """Like an answer to HEAD, a 304 keeps its Content-Length, which describes a body that is not there."""
+        assert self._parser is not None
+        return self._parser.get_status_code() == 304
 
     def _note_framing(self, name: bytes, value: bytes) -> None:
         if name == b"content-length":
@@ -160,7 +176,8 @@ class ResponseReader:
         if self.status < 200:
             return
         self.headers_complete = True
-        self.idle_seconds = _keep_alive_timeout(self._keep_alive)
+        if self._keep_alive:
+            self.idle_seconds = _keep_alive_timeout(self._keep_alive)
         if self._head_only:
             self.reusable = self._parser.should_keep_alive()
             self._complete()
@@ -190,19 +207,18 @@ class ResponseReader:
         if self.status < 200:
             self._clear()  # an interim response; the final one follows
             return
-        # With both lengths, the app may see another end than meshq.
+        # With both lengths, the app and meshq may disagree on where the response ends.
         self.reusable = self._parser.should_keep_alive() and (self._length is None or not self._codings)
         self._complete()
 
     def _complete(self) -> None:
-        dropped = {option for option in self._options if option not in (b"close", b"keep-alive")}
-        if not (self._head_only or self.status == 304):
-            dropped.add(b"content-length")
-        headers = [(name, value) for name, value in self._headers if name.lower() not in dropped]
+        headers = self._headers
+        if self._options and (named := set(self._options) - {b"close", b"keep-alive"}):
+            headers = [field for field in headers if field[0].lower() not in named]
         self.outcome = HttpResponse(self.status, headers, bytes(self._body))
         if (self._head_only or self.status in (204, 304)) and (self._codings or self._length != b"0"):
-            # Some apps send a body all the same, or fail at that and close (FastAPI's JSONResponse with 204): a moment
-            # later, when the next call would be under way.
+            # Some apps send a body anyway, or fail trying and close (FastAPI's JSONResponse with 204). That happens a
+            # moment later, when the next call would already be under way.
             self.reusable = False
 
     def _fail(self, failed: Failed) -> None:
@@ -219,7 +235,7 @@ class ResponseReader:
 
 
 def _with_one_length(response: bytes) -> bytes:
-    """A Content-Length that is there twice counts once (RFC 9110 section 8.6)."""
+    """Drop a repeated, identical Content-Length (RFC 9110 section 8.6)."""
     head, end, body = response.partition(b"\r\n\r\n")
     return _SAME_LENGTH.sub(rb"\1", head + end) + body
 
@@ -234,56 +250,42 @@ def _keep_alive_timeout(field: bytes) -> float | None:
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
-_STATUS_LINES = {s.value: b"HTTP/1.1 %d %b\r\n" % (s.value, s.phrase.encode()) for s in HTTPStatus}
+_STATUS_LINES = {s.value: b"HTTP/1.1 %d %b" % (s.value, s.phrase.encode()) for s in HTTPStatus}
 
 
 def render(response: HttpResponse, method: bytes, minor: int, close: bool) -> tuple[bytes, bytes]:
     """The head and the body on the wire, for a request with this method in HTTP/1.<minor>."""
     head = _head(response, method, minor, close)
     if head is None:
-        response = _not_http()
-        head = _head(response, method, minor, close) or b""
-    if method == b"HEAD" or response.status in (204, 304):
-        return head, b""
-    return head, response.body
+        return render(not_http(), method, minor, close)
+    return head, b"" if method == b"HEAD" or response.status in (204, 304) else response.body
 
 
-def render_fields(response: HttpResponse, method: bytes) -> tuple[Headers, bytes]:
-    """The same in HTTP/2: the header and the body."""
-    fields = _fields(response, method)
-    if fields is None:
-        response = _not_http()
-        fields = _fields(response, method) or []
-    return fields, b"" if method == b"HEAD" or response.status in (204, 304) else response.body
-
-
-def _not_http() -> HttpResponse:
+def not_http() -> HttpResponse:
+    """Replaces an answer that cannot be written."""
     return Problem(Code.BAD_GATEWAY, "the answer has a status or a header that HTTP does not allow").as_response()
 
 
 def _head(response: HttpResponse, method: bytes, minor: int, close: bool) -> bytes | None:
-    """None if a line of the head would not be one line, or if the status is not one of a final response."""
+    """None if a header is invalid or could split its line, or if the status is not a final one."""
     status, headers, _ = response
     if not 200 <= status <= 999:
         return None
-    lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d \r\n" % status]
+    lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]
     for name, value in headers:
         begin = _begin(name)
         if begin:
-            lines.append(b"%b%b\r\n" % (begin, value))
+            lines.append(begin + value)
         elif begin is None:
             return None
-    length = _content_length(response, method)
+    length = content_length(response, method)
     if length is not None:
-        lines.append(b"Content-Length: %b\r\n" % length)
+        lines.append(b"Content-Length: " + length)
     if close:
-        lines.append(b"Connection: close\r\n")
+        lines.append(b"Connection: close")
     elif minor == 0:
-        lines.append(b"Connection: keep-alive\r\n")
-    head = b"".join(lines)
-    if controls(head) != 2 * len(lines):
-        return None
-    return head + b"\r\n"
+        lines.append(b"Connection: keep-alive")
+    return None if controls(b"".join(lines)) else b"\r\n".join(lines) + b"\r\n\r\n"
 
 
 @lru_cache(maxsize=4096)
@@ -295,33 +297,8 @@ def _begin(name: bytes) -> bytes | None:
     return b"" if name.lower() in _FRAMING else name + b": "
 
 
-def _fields(response: HttpResponse, method: bytes) -> Headers | None:
-    """None where `_head` is None."""
-    if not 200 <= response.status <= 999:
-        return None
-    fields = [(b":status", b"%d" % response.status)]
-    for name, value in response.headers:
-        lower = _lower(name)
-        if lower:
-            fields.append((lower, value.strip(b" \t")))
-        elif lower is None:
-            return None
-    length = _content_length(response, method)
-    if length is not None:
-        fields.append((b"content-length", length))
-    return None if controls(b"".join([value for _, value in fields])) else fields
-
-
-@lru_cache(maxsize=4096)
-def _lower(name: bytes) -> bytes | None:
-    """The name in HTTP/2; b"" and None as for `_begin`."""
-    if not are_names([name]):
-        return None
-    lower = name.lower()
-    return b"" if lower in _FRAMING or lower in OF_HTTP1 else lower
-
-
-def _content_length(response: HttpResponse, method: bytes) -> bytes | None:
+def content_length(response: HttpResponse, method: bytes) -> bytes | None:
+    """The Content-Length to write; None if the answer has none."""
     if response.status == 204:
         return None
     if method == b"HEAD" or response.status == 304:
@@ -335,19 +312,19 @@ def _content_length(response: HttpResponse, method: bytes) -> bytes | None:
 
 
 def switching(protocol: str) -> bytes:
-    """The head that ends HTTP on a connection."""
+    """The 101 response that switches the connection to `protocol`."""
     return b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n" % protocol.encode()
 
 
 def endless(response: HttpResponse) -> bytes:
     """The head of a response whose body ends with the connection (RFC 9112 section 6.3)."""
-    fields = [b"%b: %b\r\n" % field for field in response.headers]
-    return b"".join([_STATUS_LINES[response.status], *fields, b"Connection: close\r\n\r\n"])
+    fields = map(b": ".join, response.headers)
+    return b"\r\n".join([_STATUS_LINES[response.status], *fields, b"Connection: close\r\n\r\n"])
 
 
 def refusal(status: int, detail: str) -> HttpResponse:
-    """The answer to a request that the server refuses. The code is `too-large` or `bad-request`; the status is HTTP's
-    more exact one."""
+    """The answer to a request that the server refuses. The code is `too-large` or `bad-request`; `status` is the more
+    specific HTTP status."""
     code = Code.TOO_LARGE if status in (413, 414, 431) else Code.BAD_REQUEST
     if status == TABLE[code].status:
         return Problem(code, detail).as_response()

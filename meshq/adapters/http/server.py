@@ -1,37 +1,37 @@
-"""The HTTP server that apps talk to. It works by callbacks: no request has a task or a timer. Once a second a sweep
+"""The HTTP server that apps talk to. It is callback-based: no request has a task or a timer. Once a second a sweep
 checks the time limits of all connections.
 
 The parts: acceptor.py (clients that begin with TLS or a PROXY header), connection.py (one client), reading.py (bytes to
-requests), request.py (the strict grammar), response.py (responses to bytes). http2.py takes over from connection.py when a client
-speaks HTTP/2, which only the gateway allows."""
+requests), request.py (the strict grammar), response.py (responses to bytes). http2.py takes over from connection.py
+when a client speaks HTTP/2, which only the gateway allows."""
 
 import asyncio
 import resource
 import ssl
 import sys
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 
-from meshq.adapters.http.acceptor import BACKLOG, Acceptor, NewClients, Welcome
+from meshq.adapters.http.acceptor import BACKLOG, Acceptor, NewClients
 from meshq.adapters.http.by_client import ByClient
 from meshq.adapters.http.connection import Connection, Guest, Http2, HttpConnection
 from meshq.adapters.http.request import Limits
 from meshq.core.sizes import Memory, Unread
-from meshq.ports import Exchange, HttpHandler, Successor
-from meshq.tasks import happens
+from meshq.ports import HttpHandler, Successor
+from meshq.tasks import happens, nothing
 
 __all__ = ["Crowd", "Guest", "Limits", "Server"]
 
 TURNED_AWAY = 256
-"""Connections over the limit that get a 503 at one time. Further ones are just closed."""
+"""Most connections over the limit that are being sent a 503 at once. Further ones are just closed."""
 ARRIVING = 512
-"""The most clients in a TLS handshake. At each time an honest one is there for a moment only."""
+"""Most concurrent TLS handshakes. An honest client's takes only a moment."""
 MANY = 100
-"""So many connections a client keeps, even if all are in use and others find none."""
+"""A client may keep this many busy connections even when the server is full and turns others away."""
 
 Greet = Callable[[asyncio.Transport, str | None], Guest]
-"""Says who has connected. The text is the client's address, if a load balancer names one."""
+"""Identifies a new client. The string is the client's address, if a load balancer names one."""
 
 
 class Crowd:
@@ -45,7 +45,7 @@ class Crowd:
 class Server:
     """meshq.ports.HttpServer. One server may listen on several addresses, each with its own handler. The handler runs
     inside the loop and must not block. `unread` is the room for unread answers, if clients of other protocols share it.
-    `crowd` is for all servers that share the limit of connections. `http2` is for servers whose clients may speak it."""
+    Servers with the same `crowd` share one connection limit. `http2` enables HTTP/2."""
 
     def __init__(
         self,
@@ -63,15 +63,15 @@ class Server:
         self._acceptors: list[Acceptor] = []
         self._most = min(self.limits.max_connections, _open_files() // 2)
         self._connections: dict[Connection | Successor, None] = {}
-        self._clients = crowd or Crowd()
-        self._crowd = self._clients.connections
+        crowd = crowd or Crowd()
+        self._crowd, self._new_clients = crowd.connections, crowd.new_clients
         self._sweeper: asyncio.TimerHandle | None = None
         self._all_gone = asyncio.Event()
 
     async def listen(self, host: str, port: int, handler: HttpHandler, tls: ssl.SSLContext | None = None) -> int:
-        """`tls` for HTTPS."""
-        choose = None if tls is None else lambda: tls
-        return await self._listen(lambda _: Connection(self, handler), host, port, choose, proxied=False)
+        """Serves HTTPS if `tls` is given."""
+        guest = Guest(handler)
+        return await self.greet(host, port, lambda *_: guest, None if tls is None else lambda: tls)
 
     async def greet(
         self,
@@ -82,20 +82,14 @@ class Server:
         *,
         proxied: bool = False,
     ) -> int:
-        """Like `listen`, with a handler and certificates for each connection. `proxied`: each begins with a PROXY header."""
-        return await self._listen(
-            lambda source: Connection(self, _nobody, lambda transport: greet(transport, source)),
-            host,
-            port,
-            tls,
-            proxied=proxied,
-        )
+        """Like `listen`, but the handler and the TLS context are chosen for each connection. `proxied`: each connection
+        starts with a PROXY header."""
 
-    async def _listen(
-        self, welcome: Welcome, host: str, port: int, tls: Callable[[], ssl.SSLContext] | None, *, proxied: bool
-    ) -> int:
+        def welcome(source: str | None) -> Connection:
+            return Connection(self, nothing, lambda transport: greet(transport, source))
+
         if tls is not None or proxied:
-            acceptor = Acceptor(host, port, welcome, self._clients.new_clients, tls=tls, proxied=proxied)
+            acceptor = Acceptor(host, port, welcome, self._new_clients, tls=tls, proxied=proxied)
             self._acceptors.append(acceptor)
             return acceptor.port
         loop = asyncio.get_running_loop()
@@ -111,15 +105,15 @@ class Server:
             acceptor.stop()
 
     async def close(self, timeout: float, unused: float = 0.0) -> None:
-        """May be called again. `unused`: seconds until an unused connection is closed. A request that is on its way then is
-        lost, and one that comes before learns with its answer that the connection ends."""
+        """Idempotent. Idle connections stay open for `unused` seconds: a request that arrives in that time is told in
+        its answer that the connection ends, while one still in transit afterwards is lost."""
         self.closing = True
         self.stop_listening()
         await asyncio.gather(*(acceptor.close() for acceptor in self._acceptors))
         until = self.now() + timeout
         if unused:
             for connection in list(self._connections):
-                if not isinstance(connection, Connection):  # its protocol has a word for the end
+                if not isinstance(connection, Connection):  # its protocol can announce the end
                     connection.drain()
             await self._emptied(min(unused, timeout))
         for connection in list(self._connections):
@@ -136,8 +130,16 @@ class Server:
         self._all_gone.clear()
         return not self._connections or await happens(self._all_gone, timeout)
 
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        """Kept, because Python 3.11 makes a system call to find the running loop."""
+        return asyncio.get_running_loop()
+
     def now(self) -> float:
-        return asyncio.get_running_loop().time()
+        return self._loop.time()
+
+    def soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon(callback)
 
     def opened(self, connection: Connection) -> None:
         full = len(self._crowd) >= self._most and not self._make_room(connection.client)
@@ -152,9 +154,10 @@ class Server:
             connection.refuse_entry(self._most)
 
     def _make_room(self, client: str) -> bool:
-        """Close old connections, if that makes room for one more: the unused ones of the client that has the most, or of all. So
-        nobody can keep others out by opening many, nor by keeping MANY of them busy. A client that has more than MANY takes no room from
-        those that have fewer."""
+        """Close old connections if that makes room for one more: first the unused ones of the client that has the most,
+        then any unused ones, then that client's busy ones. So no client can lock others out by opening many
+        connections, or by keeping more than MANY busy. A client with more than MANY takes no room from clients with
+        fewer."""
         over = len(self._crowd) - self._most + 1
         own, largest = self._crowd.of(client), self._crowd.largest()
         closed = list(islice(_unused(largest), over))
@@ -192,7 +195,7 @@ class Server:
         self._sweeper = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
 
     def _refuse_slow(self, now: float, most: int) -> None:
-        """Refuse the largest of the requests that come slowly, if they have more than `most` bytes together."""
+        """Refuse the largest slowly arriving requests while they hold more than `most` bytes together."""
         slow: dict[HttpConnection, int] = {}
         for each in self._crowd:
             if isinstance(each, HttpConnection) and (size := each.unfinished(now)):
@@ -207,10 +210,6 @@ class Server:
 
 def _unused(connections: Iterable[Connection | Successor]) -> Iterable[Connection | Successor]:
     return (each for each in connections if isinstance(each, HttpConnection) and each.makes_way)
-
-
-def _nobody(exchange: Exchange) -> None:
-    """Replaced when a connection is greeted."""
 
 
 def _open_files() -> int:

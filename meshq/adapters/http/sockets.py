@@ -1,4 +1,4 @@
-"""Asks the kernel about connections inside this machine, makes it acknowledge sooner, and ends one direction alone.
+"""Socket helpers: the state of a local peer, quick ACKs, and half-closing.
 
 A sidecar's clients and its app are on the same machine, so the kernel knows both ends of their connections. `sock_diag`
 (man 7, Linux) describes the other end: that socket has an inode from the server's accept until it is closed. Elsewhere
@@ -68,8 +68,8 @@ def _peer_inode(sock: Any) -> int:
 
 
 def unread(transport: asyncio.Transport) -> Iterator[bytes]:
-    """The bytes that came before the other end reset the connection. Ask in `connection_lost`, while the socket is still open.
-    Nothing of a connection with TLS."""
+    """The bytes that arrived before the peer reset the connection; none over TLS. Call this in `connection_lost`, while
+    the socket is still open."""
     sock = transport.get_extra_info("socket")
     if sock is not None and transport.get_extra_info("sslcontext") is None:
         with suppress(OSError):
@@ -78,14 +78,14 @@ def unread(transport: asyncio.Transport) -> Iterator[bytes]:
 
 
 def end_writing(transport: asyncio.Transport) -> None:
-    """Tell the client that nothing follows, and go on reading. TLS has no such thing."""
+    """Half-close the connection, and keep reading. Does nothing over TLS, which has no half-close."""
     if transport.can_write_eof() and not transport.is_closing():
         with suppress(OSError):  # the client has reset the connection, and the event loop has not seen it yet
             transport.write_eof()
 
 
 def acknowledge(transport: asyncio.Transport) -> None:
-    """Acknowledge all received bytes now. This lasts only until the next send.
+    """Acknowledge all received bytes now. TCP_QUICKACK lasts only until the next send.
 
     Some servers write the head and the body separately, and leave Nagle's algorithm on (RFC 896; Django's runserver,
     Java's HttpServer, `http.server`). They send the body only after the head was acknowledged, and the kernel would

@@ -1,1 +1,1 @@
-"""KEDA's external scaler contract as protobuf messages: `externalscaler.proto`, and what protoc makes of it (`make proto`)."""
+"""KEDA's external scaler contract: `externalscaler.proto` and the code that `make proto` generates from it."""

@@ -1,9 +1,10 @@
-"""The users of Redis and their rights. Redis does not copy users to replicas, so every server is told."""
+"""Manages Redis users and their ACL rules. Redis does not replicate users, so every change goes to every server."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, Literal, NamedTuple, TypeVar
+from dataclasses import replace
+from typing import Any, Literal, NamedTuple
 
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ResponseError
@@ -13,10 +14,9 @@ from meshq.adapters.redis.url import FAILURES, Address, RedisKind, explain, pars
 from meshq.core.names import show_server
 
 SECONDS = 10.0
-"""The time for a whole operation."""
+"""The timeout of a whole operation."""
 
 DRAFT = "meshq-draft:"
-T = TypeVar("T")
 
 
 class UserDifference(NamedTuple):
@@ -31,7 +31,7 @@ class RedisAdministration:
 
     def __init__(self, url: str, tls: Tls | None = None) -> None:
         self._url = parse(url)
-        self._tls = tls if self._url.tls else None
+        self._tls = tls
 
     @property
     def is_cluster(self) -> bool:
@@ -40,7 +40,12 @@ class RedisAdministration:
     async def differences(self, wanted: Mapping[str, tuple[str, ...]], prefix: str) -> list[UserDifference]:
         """`wanted` has the rules of each user, as for ACL SETUSER. Only users whose names begin with `prefix` are ever
         removed."""
-        return await self._everywhere(lambda client, at: _differences(client, at, wanted, prefix))
+        found: list[UserDifference] = []
+        async with self._patiently():
+            for address in await self._servers():
+                async with self._client(address) as client:
+                    found += await _differences(client, show_server(*address), wanted, prefix)
+        return found
 
     async def info(self) -> tuple[dict[str, Any], bool]:
         """A master's INFO, and whether Redis accepts clients without a password."""
@@ -48,7 +53,8 @@ class RedisAdministration:
             master = (await self._servers())[0]
             async with self._client(master) as client:
                 said: dict[str, Any] = await client.info()
-            async with Redis.from_pool(server_pool(master, "", "", 0, SECONDS, self._tls)) as stranger:
+            no_login = replace(self._url, user="", password="", db=0)
+            async with Redis.from_pool(server_pool(master, no_login, SECONDS, self._tls)) as stranger:
                 try:
                     await stranger.ping()
                 except (AuthenticationError, ResponseError):
@@ -57,32 +63,21 @@ class RedisAdministration:
 
     async def put(self, wanted: Mapping[str, tuple[str, ...]]) -> bool:
         """Returns whether every server will still know the users after a restart."""
-
-        async def tell(client: Redis, at: str) -> list[bool]:
-            for user, rules in wanted.items():
-                await client.execute_command("ACL", "SETUSER", user, *rules)  # type: ignore[no-untyped-call]
-            return [await _saved(client)]
-
-        saved: list[bool] = await self._everywhere(tell)
-        return all(saved)
+        return await self._change([("SETUSER", user, *rules) for user, rules in wanted.items()])
 
     async def remove(self, users: list[str]) -> bool:
         """Returns the same as `put`."""
+        return await self._change([("DELUSER", *users)])
 
-        async def tell(client: Redis, at: str) -> list[bool]:
-            await client.execute_command("ACL", "DELUSER", *users)  # type: ignore[no-untyped-call]
-            return [await _saved(client)]
-
-        saved: list[bool] = await self._everywhere(tell)
-        return all(saved)
-
-    async def _everywhere(self, ask: Callable[[Redis, str], Awaitable[list[T]]]) -> list[T]:
-        found: list[T] = []
+    async def _change(self, commands: list[tuple[str, ...]]) -> bool:
+        saved = []
         async with self._patiently():
             for address in await self._servers():
                 async with self._client(address) as client:
-                    found += await ask(client, show_server(*address))
-        return found
+                    for words in commands:
+                        await _ask(client, "ACL", *words)
+                    saved.append(await _saved(client))
+        return all(saved)
 
     @asynccontextmanager
     async def _patiently(self) -> AsyncIterator[None]:
@@ -93,8 +88,7 @@ class RedisAdministration:
             raise OSError(explain(error, self._url, SECONDS)) from error
 
     def _client(self, address: Address) -> Redis:
-        url = self._url
-        return Redis.from_pool(server_pool(address, url.user, url.password, url.db, SECONDS, self._tls))
+        return Redis.from_pool(server_pool(address, self._url, SECONDS, self._tls))
 
     async def _servers(self) -> list[Address]:
         """All servers, masters first."""
@@ -104,14 +98,14 @@ class RedisAdministration:
         if self._url.kind is RedisKind.SENTINEL:
             master = await Sentinels(self._url, SECONDS, self._tls).discover_master(self._url.master)
         async with self._client(master) as client:
-            said = (await client.execute_command("INFO", "replication")).items()  # type: ignore[no-untyped-call]
+            said = (await _ask(client, "INFO", "replication")).items()
         replicas = [value for name, value in said if name.startswith("slave") and isinstance(value, dict)]
         return [master, *((each["ip"], int(each["port"])) for each in replicas)]
 
     async def _cluster(self) -> list[Address]:
         """Every server of a cluster knows the others."""
         async with self._client(self._url.hosts[0]) as client:
-            ranges = await client.execute_command("CLUSTER", "SLOTS")  # type: ignore[no-untyped-call]
+            ranges = await _ask(client, "CLUSTER", "SLOTS")
         return list(
             dict.fromkeys((server[0].decode(), int(server[1])) for _, _, *servers in ranges for server in servers)
         )
@@ -120,15 +114,15 @@ class RedisAdministration:
 async def _differences(
     client: Redis, at: str, wanted: Mapping[str, tuple[str, ...]], prefix: str
 ) -> list[UserDifference]:
-    """Redis shows rules in its own words, which differ from version to version. So this function makes draft users with
-    the wanted rules, and compares how Redis shows them."""
+    """Redis normalises rules, differently in each version. So this creates draft users with the wanted rules and
+    compares Redis's listings of both."""
     drafts = {f"{DRAFT}{user}": rules for user, rules in wanted.items()}
     try:
         for draft, rules in drafts.items():
-            await client.execute_command("ACL", "SETUSER", draft, *rules, "off")  # type: ignore[no-untyped-call]
-        listed = await client.execute_command("ACL", "LIST")  # type: ignore[no-untyped-call]
+            await _ask(client, "ACL", "SETUSER", draft, *rules, "off")
+        listed = await _ask(client, "ACL", "LIST")
     finally:
-        await client.execute_command("ACL", "DELUSER", *drafts)  # type: ignore[no-untyped-call]
+        await _ask(client, "ACL", "DELUSER", *drafts)
     found = {name: rules for _, name, rules in (line.decode().split(" ", 2) for line in listed)}
     different = [
         UserDifference("change" if user in found else "add", at, user)
@@ -140,9 +134,13 @@ async def _differences(
 
 
 async def _saved(client: Redis) -> bool:
-    """Whether the server keeps its users in a file."""
+    """Save the users to the server's ACL file. Returns False if that fails, as when there is no such file."""
     try:
-        await client.execute_command("ACL", "SAVE")  # type: ignore[no-untyped-call]
+        await _ask(client, "ACL", "SAVE")
     except ResponseError:
         return False
     return True
+
+
+async def _ask(client: Redis, *words: str) -> Any:
+    return await client.execute_command(*words)  # type: ignore[no-untyped-call]

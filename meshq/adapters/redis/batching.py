@@ -1,9 +1,10 @@
-"""Calls Redis functions, and lets calls share round trips. All calls of one loop turn go together, and so do those that
-come during a round trip. Calls of one function on one slot become one call with several items (lua/store/each.lua).
+"""Calls Redis functions, batching calls into shared round trips. All calls of one loop turn go together, and so do
+those that come during a round trip. Calls of one function on one slot become one call with several items
+(lua/store/each.lua).
 
 So there is one round trip at a time, and under load more calls share it. Calls on one key take effect in their order
 (except while Redis does not know the functions yet). A call waits for the round trip before its own, and for its own;
-each gets half of the time.
+each gets half of the timeout.
 
 After a failed round trip Redis counts as away. Calls then fail at once, and a probe in the background waits for Redis.
 So no message waits for a connection that cannot be made."""
@@ -26,7 +27,7 @@ from meshq.tasks import Tasks
 log = logging.getLogger(__name__)
 
 MAX_WAITING = 32 * 1024 * 1024
-"""Most bytes of waiting calls: a network of 1 Gbit/s carries more in half a second."""
+"""Most bytes of waiting calls. A 1 Gbit/s network carries this much in under half a second."""
 MAX_ITEMS = 1000
 """Most items in one call, unless one caller has more. Redis serves no other client meanwhile; 1,000 items take some 5
 ms."""
@@ -34,7 +35,7 @@ FIRST_PROBE, LAST_PROBE = 0.1, 1.0
 """Seconds between probes, doubled each time."""
 CLOSED = "the store is closed"
 KEY_BYTES = 100
-"""Counted for a key with its small arguments."""
+"""The estimated size of a key with its small arguments."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,19 +49,18 @@ class _Call:
 
 
 class RedisTurns:
-    """`seconds` is the longest time for one call."""
+    """The store's calls. `seconds` is the timeout of one call."""
 
-    def __init__(self, url: RedisUrl, purpose: str, seconds: float, tls: Tls | None = None) -> None:
+    def __init__(self, url: RedisUrl, seconds: float, tls: Tls | None = None) -> None:
         self._url = url
-        self._purpose = purpose
-        self._seconds = seconds
-        self._link = connect(self._url, seconds / 2, tls, single=True)
+        self._trip_seconds = seconds / 2
+        self._link = connect(url, self._trip_seconds, tls, single=True)
         self._waiting: list[_Call] = []
         self._waiting_bytes = 0
         self._working = False
         self._closed = False
         self._away = ""
-        """Why Redis is away; "" if it is not known to be."""
+        """Why Redis is away; "" unless it is known to be away."""
         self._tasks = Tasks()
 
     async def open(self) -> None:
@@ -74,7 +74,7 @@ class RedisTurns:
     async def _warn_of_eviction(self) -> None:
         """Some managed servers evict keys by default."""
         with suppress(*FAILURES):
-            async with asyncio.timeout(self._seconds / 2):
+            async with asyncio.timeout(self._trip_seconds):
                 (memory,) = await self._link.ask([RedisCommand("", ("INFO", "memory"))])
             if isinstance(memory, dict) and memory["maxmemory"] and memory["maxmemory_policy"] != "noeviction":
                 log.warning(
@@ -116,7 +116,7 @@ class RedisTurns:
         self._waiting_bytes += size
         if not self._working:
             self._working = True
-            self._tasks.start(self._work(), f"ask the {self._purpose}")
+            self._tasks.start(self._work(), "ask the store")
 
     async def _work(self) -> None:
         try:
@@ -132,7 +132,7 @@ class RedisTurns:
     async def _round_trip(self, calls: list[_Call]) -> None:
         groups = _grouped(calls)
         try:
-            async with asyncio.timeout(self._seconds / 2):
+            async with asyncio.timeout(self._trip_seconds):
                 answers = await evaluate(self._link, [_function_call(group) for group in groups])
         except FAILURES as error:
             self._went(self._describe(error))
@@ -153,14 +153,14 @@ class RedisTurns:
                 call.reply.set_exception(StoreAway(why))
 
     def _describe(self, error: BaseException) -> str:
-        return explain(error, self._url, self._seconds / 2)
+        return explain(error, self._url, self._trip_seconds)
 
     def _went(self, fault: str) -> None:
         known, self._away = bool(self._away), fault
         if known:
             return
-        log.warning("the %s does not answer; trying again until it does: %s", self._purpose, fault)
-        self._tasks.start(self._probe(), f"wait for the {self._purpose}")
+        log.warning("the store does not answer; trying again until it does: %s", fault)
+        self._tasks.start(self._probe(), "wait for the store")
 
     async def _probe(self) -> None:
         pause = FIRST_PROBE
@@ -168,12 +168,12 @@ class RedisTurns:
             await asyncio.sleep(pause)
             pause = min(2 * pause, LAST_PROBE)
             self._away = await self._ping()
-        log.info("the %s is back: Redis at %s answers", self._purpose, self._url.where)
+        log.info("the store is back: Redis at %s answers", self._url.where)
 
     async def _ping(self) -> str:
         """Why Redis does not answer; "" if it does."""
         try:
-            async with asyncio.timeout(self._seconds / 2):
+            async with asyncio.timeout(self._trip_seconds):
                 await self._link.check()
         except FAILURES as error:
             return self._describe(error)
@@ -187,8 +187,8 @@ def _function_call(group: list[_Call]) -> FunctionCall:
 
 
 def _grouped(calls: list[_Call]) -> list[list[_Call]]:
-    """Groups of calls that become one call each, in the order of their first calls. A call joins an earlier group only
-    if no later group uses one of its keys. So calls on one key keep their order."""
+    """Group the calls; each group becomes one function call. Groups are ordered by their first calls. A call joins an
+    earlier group only if no later group uses one of its keys. So calls on one key keep their order."""
     groups: list[list[_Call]] = []
     latest: dict[tuple[str, str], tuple[int, int]] = {}
     """(script, slot) -> its last group, and the number of items in it"""

@@ -1,20 +1,20 @@
 """Connections to Redis: to one server, to the master that Sentinels name, or to a cluster.
 
-A connection is made when it is needed. The caller sets the time limit, because blocking reads need longer than others;
-and the caller repeats, not the library. If a connection broke while idle, it is replaced before its next use.
+Connections are made on demand. The caller sets the timeout, because blocking reads need longer than others, and the
+caller retries, not the library. If a connection broke while idle, it is replaced before its next use.
 
 Sentinels: they are asked for the master at every new connection. A master that becomes a replica closes its
 connections, so this also follows failovers. All Sentinels are asked at once, so dead ones cost no time.
 
-Cluster: the servers tell which server has which keys. They are asked again when a server says that a key has moved."""
+Cluster: the slot map comes from the servers. A MOVED answer updates it, and it is fetched again after a failure."""
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-import redis.asyncio
 from redis._parsers import _AsyncRESP2Parser
 from redis.asyncio import Redis
 from redis.asyncio.connection import Connection, ConnectionPool
@@ -41,16 +41,16 @@ from meshq.adapters.redis.url import FAILURES, LOST, Address, Password, RedisKin
 Tls = Callable[[], ssl.SSLContext]
 """Returns the context for the next connection. Certificates may be renewed at any time."""
 MOST_CONNECTIONS = 100
-"""To one server."""
+"""The limit for each server."""
 MOST_ANSWER = 16 * 1024 * 1024
 """Most bytes of one answer."""
 MOST_PARTS = 100_000
-"""Most lines and texts in one answer: a few times what meshq ever asks for."""
+"""Most lines and strings in one answer: a few times what meshq ever asks for."""
 
 
 class RedisCommand(NamedTuple):
     key: str
-    """A key of the command. In a cluster it decides which server gets the command."""
+    """One of the command's keys. In a cluster it decides which server gets the command."""
     words: Sequence[Any]
 
 
@@ -60,8 +60,7 @@ class RedisConnection(Protocol):
         ResponseError. Raises the errors in url.LOST if a server is away, and ReadOnlyError."""
 
     async def tell_all(self, words: Sequence[Any]) -> None:
-        """Send one command to every server with keys. The answers are ignored; later commands show whether it
-        worked."""
+        """Send one command to every master. The answers are ignored; later commands show whether it worked."""
 
     async def check(self) -> None:
         """Return if all needed servers answer. Raises the same errors as `ask`."""
@@ -75,25 +74,24 @@ class RedisConnection(Protocol):
 def connect(url: RedisUrl, seconds: float, tls: Tls | None = None, *, single: bool = False) -> RedisConnection:
     """One attempt to connect may take `seconds`. `single`: at most one connection to each server, so calls wait for
     each other. Without `tls`, the system's authorities are trusted."""
-    secure = (tls or ssl.create_default_context) if url.tls else None
     match url.kind:
         case RedisKind.SENTINEL:
-            return ServerLink(master_pool(url, seconds, secure), single)
+            options = _options(url, seconds, tls) | {"connection_class": _MasterConnection}
+            return ServerLink(SentinelConnectionPool(url.master, Sentinels(url, seconds, tls), **options), single)  # type: ignore[no-untyped-call]
         case RedisKind.CLUSTER:
-            return ClusterLink(url, seconds, secure, single)
+            return ClusterLink(url, seconds, tls, single)
         case RedisKind.SERVER:
-            (address,) = url.hosts
-            return ServerLink(server_pool(address, url.user, url.password, url.db, seconds, secure), single)
+            return ServerLink(server_pool(url.hosts[0], url, seconds, tls), single)
 
 
 class ServerLink:
-    """A RedisConnection to the one server that the pool leads to."""
+    """A RedisConnection to the pool's one server."""
 
     def __init__(self, pool: ConnectionPool, single: bool = False) -> None:
-        self._redis = redis.asyncio.Redis.from_pool(pool)
+        self._redis = Redis.from_pool(pool)
         self._turn = asyncio.Semaphore(1 if single else MOST_CONNECTIONS)
         self._demoted = False
-        """The server answered as a replica, and not yet as a master again."""
+        """The server has answered as a replica, and has not been seen as a master since."""
 
     async def ask(self, commands: Sequence[RedisCommand]) -> list[Any]:
         async with self._turn:
@@ -102,7 +100,7 @@ class ServerLink:
                 pipe.execute_command(*command.words)
             answers: list[Any] = await pipe.execute(raise_on_error=False)
         for answer in answers:
-            if isinstance(answer, ReadOnlyError):  # the master has changed: the name may lead to another server now
+            if isinstance(answer, ReadOnlyError):  # the master has changed: the name may resolve to another server now
                 self._demoted = True
                 await self.rest()
                 raise answer
@@ -127,18 +125,20 @@ class ServerLink:
         await self._redis.aclose()
 
 
-class TlsConnection(Connection):
-    def __init__(self, *, tls: Tls, **more: Any) -> None:
+class _RenewedConnection(Connection):
+    """Gets a TLS context each time it connects. Without `tls` the connection is plain."""
+
+    def __init__(self, *, tls: Tls | None, **more: Any) -> None:
         self._tls = tls
         super().__init__(**more)
 
     def _connection_arguments(self) -> Mapping[str, Any]:
-        return {**super()._connection_arguments(), "ssl": self._tls()}
+        return {**super()._connection_arguments(), "ssl": self._tls and self._tls()}
 
 
 class TooLarge(RedisError):
-    """Another program wrote more than meshq ever does. The connection closes, because the rest of the answer is not
-    read."""
+    """An answer is larger than anything meshq writes, so another program wrote the data. The connection closes, because
+    the rest of the answer is not read."""
 
 
 class BoundedParser(_AsyncRESP2Parser):
@@ -151,14 +151,10 @@ class BoundedParser(_AsyncRESP2Parser):
         return answer
 
 
-def server_pool(
-    address: Address, user: str, password: Password, db: int, seconds: float, tls: Tls | None
-) -> ConnectionPool:
+def server_pool(address: Address, url: RedisUrl, seconds: float, tls: Tls | None) -> ConnectionPool:
+    """Connections to `address`, with the login and the database of `url`."""
     host, port = address
-    options = connection_options(user, password, db, seconds)
-    if tls is not None:
-        return ConnectionPool(connection_class=TlsConnection, host=host, port=port, tls=tls, **options)
-    return ConnectionPool(host=host, port=port, **options)
+    return ConnectionPool(connection_class=_RenewedConnection, host=host, port=port, **_options(url, seconds, tls))
 
 
 class RenewedLogin(CredentialProvider):
@@ -173,11 +169,12 @@ class RenewedLogin(CredentialProvider):
         return self.get_credentials()
 
 
-def connection_options(user: str, password: Password, db: int, seconds: float) -> dict[str, Any]:
-    fixed = {"username": user or None, "password": password or None}
+def _options(url: RedisUrl, seconds: float, tls: Tls | None) -> dict[str, Any]:
+    fixed = {"username": url.user or None, "password": url.password or None}
     return {
-        **({"credential_provider": RenewedLogin(user, password)} if callable(password) else fixed),
-        "db": db,
+        **({"credential_provider": RenewedLogin(url.user, url.password)} if callable(url.password) else fixed),
+        "tls": (tls or ssl.create_default_context) if url.tls else None,
+        "db": url.db,
         "protocol": 2,
         "parser_class": BoundedParser,
         "socket_timeout": None,
@@ -190,28 +187,21 @@ def connection_options(user: str, password: Password, db: int, seconds: float) -
 T = TypeVar("T")
 
 
-async def ask_all(asks: Sequence[Callable[[], Awaitable[T]]], grace: float) -> list[T]:
-    """The first answer, and all others that come within `grace` seconds after it. If all fail, raises the last
-    error."""
-    running = {asyncio.ensure_future(ask()) for ask in asks}
+async def ask_all(asks: Iterable[Awaitable[T]], grace: float) -> list[T]:
+    """The first answer, and further ones until none comes for `grace` seconds. If all fail, raises the last error."""
+    running = [asyncio.ensure_future(ask) for ask in asks]
     answers: list[T] = []
-    failure: BaseException = ConnectionError("no server is known")
-    left: float | None = None
+    failure: Exception = ConnectionError("no server is known")
     try:
-        while running:
-            done, running = await asyncio.wait(running, timeout=left, return_when=asyncio.FIRST_COMPLETED)
-            if not done:
-                break
-            for ask in done:
-                error = ask.exception()
-                if error is None:
-                    answers.append(ask.result())
-                elif isinstance(error, FAILURES):
-                    failure = error
-                else:
-                    raise error
-            if answers:
-                left = grace
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as patience:
+                for answer in asyncio.as_completed(running):
+                    try:
+                        answers.append(await answer)
+                    except FAILURES as error:
+                        failure = error
+                    if answers:
+                        patience.reschedule(asyncio.get_running_loop().time() + grace)
     finally:
         for ask in running:
             ask.cancel()
@@ -223,11 +213,26 @@ async def ask_all(asks: Sequence[Callable[[], Awaitable[T]]], grace: float) -> l
 
 SLOTS = 16384
 MOST_MOVES = 5
-"""Most times that a command follows a moved key. Keys move slot by slot, and rarely."""
+"""Most redirections of one command. Keys move slot by slot, and rarely."""
 CONNECT_SHARE = 0.5
-"""Each server gets this share of the time to connect. So if its host is gone, the call still has time to notice."""
+"""The share of the timeout that each server gets for connecting. If its host is gone, the call still has time to
+notice."""
 MOVE_SECONDS = 0.05
 """Pause while a slot moves. Meanwhile Redis refuses scripts on several keys if some of them do not exist."""
+
+
+@dataclass(slots=True)
+class _Routed:
+    """A command on its way through a cluster."""
+
+    command: RedisCommand
+    server: Address
+    asking: bool = False
+    """The command was redirected, but its slot was not (ASK)."""
+    answer: Any = None
+
+
+_ASKING = RedisCommand("", ("ASKING",))
 
 
 class ClusterLink:
@@ -252,19 +257,38 @@ class ClusterLink:
 
     async def _ask(self, commands: Sequence[RedisCommand]) -> list[Any]:
         slots = await self._learn()
-        answers: list[Any] = [None] * len(commands)
-        places = [self._place(slots, command) for command in commands]
-        todo = list(range(len(commands)))
+        todo = routed = [_Routed(command, _server_of(slots, command)) for command in commands]
         for _ in range(MOST_MOVES):
-            await self._ask_each(commands, places, todo, answers)
-            todo = [n for n in todo if isinstance(answers[n], AskError | TryAgainError)]  # MovedError is an AskError
+            shares: dict[Address, list[_Routed]] = {}
+            for each in todo:
+                shares.setdefault(each.server, []).append(each)
+            await _finish_all(self._ask_one(address, share) for address, share in shares.items())
+            todo = [each for each in todo if isinstance(each.answer, AskError | TryAgainError)]
             if not todo:
                 break
-            if any(isinstance(answers[n], TryAgainError) for n in todo):
+            if any(isinstance(each.answer, TryAgainError) for each in todo):
                 await asyncio.sleep(MOVE_SECONDS)
-            for n in todo:
-                places[n] = self._moved(answers[n], places[n])
-        return answers
+            for each in todo:
+                self._redirect(each)
+        return [each.answer for each in routed]
+
+    async def _ask_one(self, address: Address, share: list[_Routed]) -> None:
+        sent = [command for each in share for command in ((_ASKING, each.command) if each.asking else (each.command,))]
+        answers = iter(await self._server(address).ask(sent))
+        for each in share:
+            if each.asking:
+                next(answers)
+            each.answer = next(answers)
+            if isinstance(each.answer, LOST):
+                raise each.answer
+
+    def _redirect(self, routed: _Routed) -> None:
+        """While a slot moves, both servers may have the key. After TRYAGAIN the command goes to the same server."""
+        error = routed.answer
+        if isinstance(error, AskError):  # MovedError is an AskError
+            routed.server, routed.asking = (error.host, error.port), not isinstance(error, MovedError)
+        if isinstance(error, MovedError) and self._slots:
+            self._slots[error.slot_id] = routed.server
 
     async def tell_all(self, words: Sequence[Any]) -> None:
         masters = await self._masters()
@@ -272,9 +296,7 @@ class ClusterLink:
 
     async def check(self) -> None:
         self._slots = []
-        for said in await asyncio.gather(*(master.check() for master in await self._masters()), return_exceptions=True):
-            if said is not None:
-                raise said
+        await _finish_all(master.check() for master in await self._masters())
 
     async def rest(self) -> None:
         for server in self._servers.values():
@@ -288,7 +310,7 @@ class ClusterLink:
         async with self._asking:
             if not self._slots:
                 known = dict.fromkeys((*self._url.hosts, *self._servers))
-                self._slots = (await ask_all([partial(self._map, address) for address in known], 0))[0]
+                self._slots = (await ask_all(map(self._map, known), 0))[0]
                 for address in self._servers.keys() - {*self._url.hosts, *self._slots}:
                     await self._servers.pop(address).close()
             return self._slots
@@ -307,70 +329,32 @@ class ClusterLink:
     async def _masters(self) -> list[ServerLink]:
         return [self._server(address) for address in set(await self._learn()) if address is not None]
 
-    def _place(self, slots: list[Address | None], command: RedisCommand) -> tuple[Address, bool]:
-        address = slots[key_slot(command.key.encode())]
-        if address is None:
-            raise ClusterDownError("no server of the cluster holds some of the keys")
-        return address, False
-
-    def _moved(self, error: AskError | TryAgainError, place: tuple[Address, bool]) -> tuple[Address, bool]:
-        """The command's next server, and whether to ask it only this once. While a slot moves, both servers may have
-        the key."""
-        if isinstance(error, TryAgainError):
-            return place
-        address = error.host, error.port
-        if isinstance(error, MovedError) and self._slots:
-            self._slots[error.slot_id] = address
-        return address, not isinstance(error, MovedError)
-
     def _server(self, address: Address) -> ServerLink:
         if address not in self._servers:
-            seconds = CONNECT_SHARE * self._seconds
-            pool = server_pool(address, self._url.user, self._url.password, 0, seconds, self._tls)
+            pool = server_pool(address, self._url, CONNECT_SHARE * self._seconds, self._tls)
             self._servers[address] = ServerLink(pool, self._single)
         return self._servers[address]
 
-    async def _ask_each(
-        self, commands: Sequence[RedisCommand], places: list[tuple[Address, bool]], todo: list[int], answers: list[Any]
-    ) -> None:
-        shares: dict[Address, list[int]] = {}
-        for n in todo:
-            shares.setdefault(places[n][0], []).append(n)
-        told = await asyncio.gather(
-            *(self._ask_one(address, commands, places, share) for address, share in shares.items()),
-            return_exceptions=True,
-        )
-        for share, said in zip(shares.values(), told, strict=True):
-            if isinstance(said, BaseException):
-                raise said
-            for n, answer in zip(share, said, strict=True):
-                if isinstance(answer, LOST):
-                    raise answer
-                answers[n] = answer
 
-    async def _ask_one(
-        self, address: Address, commands: Sequence[RedisCommand], places: list[tuple[Address, bool]], share: list[int]
-    ) -> list[Any]:
-        asking = RedisCommand("", ("ASKING",))
-        sent = [command for n in share for command in ((asking, commands[n]) if places[n][1] else (commands[n],))]
-        answers = await self._server(address).ask(sent)
-        return [answer for command, answer in zip(sent, answers, strict=True) if command is not asking]
+def _server_of(slots: list[Address | None], command: RedisCommand) -> Address:
+    address = slots[key_slot(command.key.encode())]
+    if address is None:
+        raise ClusterDownError("no server of the cluster holds some of the keys")
+    return address
+
+
+async def _finish_all(work: Iterable[Awaitable[None]]) -> None:
+    """Wait for all, even if some fail. Then raise the first error."""
+    for error in await asyncio.gather(*work, return_exceptions=True):
+        if error is not None:
+            raise error
 
 
 GRACE = 0.1
-"""Seconds that the other Sentinels get after the first answer. The one that knows the latest failover is right."""
+"""Seconds to wait for the other Sentinels after the first answer. The one that knows the latest failover wins."""
 
 
-def master_pool(url: RedisUrl, seconds: float, tls: Tls | None) -> ConnectionPool:
-    options = connection_options(url.user, url.password, url.db, seconds)
-    if tls is None:
-        options["connection_class"] = _MasterConnection
-    else:
-        options |= {"connection_class": _MasterTlsConnection, "tls": tls}
-    return SentinelConnectionPool(url.master, Sentinels(url, seconds, tls), **options)  # type: ignore[no-untyped-call]
-
-
-class _MasterConnection(SentinelManagedConnection):
+class _MasterConnection(SentinelManagedConnection, _RenewedConnection):
     async def on_connect_check_health(self, check_health: bool = True) -> None:
         """Also check that the server is a master: a Sentinel that was cut off may name a former one."""
         await super().on_connect_check_health(check_health)
@@ -383,10 +367,6 @@ class _MasterConnection(SentinelManagedConnection):
             raise ConnectionError("the Sentinels name a server that has become a replica")
 
 
-class _MasterTlsConnection(_MasterConnection, TlsConnection):
-    pass
-
-
 class Sentinels:
     """The Sentinels, behind the interface that redis-py's pool expects."""
 
@@ -397,7 +377,7 @@ class Sentinels:
 
     async def discover_master(self, name: str) -> Address:
         """Raises MasterNotFoundError, or the last error if no Sentinel answers."""
-        asks = [partial(self._ask, host, name) for host in self._url.hosts]
+        asks = [self._ask(host, name) for host in self._url.hosts]
         known = [answer for answer in await ask_all(asks, GRACE) if answer is not None]
         if not known:
             raise MasterNotFoundError(
@@ -417,13 +397,18 @@ class Sentinels:
             return await self._state(host, name, url.user, url.password)
 
     async def _state(self, host: Address, name: str, user: str, password: Password) -> dict[bytes, bytes] | None:
-        async with Redis.from_pool(server_pool(host, user, password, 0, self._seconds, self._tls)) as client:
-            try:
-                flat: list[Any] = await client.execute_command("SENTINEL", "MASTER", name)  # type: ignore[no-untyped-call]
-            except ResponseError as error:
-                if "No such master" in str(error):
-                    return None
-                raise
+        login = replace(self._url, user=user, password=password, db=0)
+        # Not `async with Redis`: a cancellation at the end of that block leaves its connection open.
+        connection = server_pool(host, login, self._seconds, self._tls).make_connection()  # type: ignore[no-untyped-call]
+        try:
+            await connection.send_command("SENTINEL", "MASTER", name)
+            flat: list[Any] = await connection.read_response()
+        except ResponseError as error:
+            if "No such master" in str(error):
+                return None
+            raise
+        finally:
+            await connection.disconnect()
         state = dict(zip(flat[::2], flat[1::2], strict=True))
         flags = state[b"flags"].split(b",")
         return None if b"s_down" in flags or b"o_down" in flags else state

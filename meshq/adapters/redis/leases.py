@@ -1,15 +1,16 @@
-"""Changes that come with time: leases run out, pauses end, instances are given up.
+"""Changes caused by the passing of time: leases expire, pauses end, instances are given up.
 
-Nobody watches Redis for expired keys. The mesh knows when the next lease runs out or the next pause ends. The first
-process that looks after that time asks for the changes of every service, and decides for the whole mesh which instances
-are given up (core/instances.py). Readers see a suspect instance without that, because it depends on the time alone;
-only `down` is written. Users who may write only to one service's records (core/rights.py) never do this work."""
+Redis's key expiry is not used. The mesh's state records when the next lease expires or the next pause ends. The first
+process to read it after that time sweeps: it collects every service's changes and decides for the whole mesh which
+instances are given up (core/instances.py). Readers need no sweep to see an instance as suspect, because that follows
+from the time alone; only `down` is written. Users who may write only to one service's records (core/rights.py) never
+sweep."""
 
 import random
 from contextlib import suppress
 from typing import NamedTuple
 
-from meshq.adapters.redis.mesh import Base, MeshMoment, MeshSlot, named
+from meshq.adapters.redis.mesh import Base, MeshMoment, MeshSlot, earliest, named
 from meshq.adapters.redis.scripts import FunctionCall, Keys, ScriptRunner, said
 from meshq.core.instances import (
     FORGET_AFTER_MS,
@@ -24,7 +25,7 @@ from meshq.core.instances import (
 from meshq.ports import RegistryAway
 
 MOST_SWEEPS = 3
-"""Most sweeps in a row for a process that only wanted to look."""
+"""Most consecutive sweeps within one `Sweep.look`."""
 
 
 class Late(NamedTuple):
@@ -35,6 +36,9 @@ class Late(NamedTuple):
     deadline_ms: int
     ttl_ms: int
 
+    def given_up_at(self, held: bool, quiet_ms: int) -> int:
+        return given_up_at(self.deadline_ms - self.ttl_ms, self.deadline_ms, self.ttl_ms, held=held, quiet_ms=quiet_ms)
+
 
 class Sweep:
     def __init__(self, calls: ScriptRunner, keys: Keys, slot: MeshSlot, ttl_ms: int) -> None:
@@ -42,11 +46,11 @@ class Sweep:
         self._keys = keys
         self.slot = slot
         self.guard_ms = GUARD_AFTER_RETURN_MS * ttl_ms // TTL_MS
-        """How long no instance is given up after Redis restarted or was replaced, or after an instance renewed an
+        """No instance is given up for this long after Redis restarted or was replaced, or after an instance renewed an
         expired lease."""
 
     async def look(self, service: str = "", since: Base | None = None) -> MeshMoment:
-        """`MeshSlot.look`, with a sweep if it is this process's turn, and further ones if they are due by then."""
+        """`MeshSlot.look`, preceded by the sweeps that are due, if it is this process's turn."""
         seen = await self.slot.look(service, since)
         for _ in range(MOST_SWEEPS):
             if seen.due_ms != 0:
@@ -73,20 +77,18 @@ class Sweep:
             for name, answer in found.items()
             for ident, deadline, ttl in zip(*(iter(answer[5]),) * 3, strict=True)
         ]
-        due = [one for one in late if now_ms >= _given_up_at(one, quiet_ms, held=held)]
+        due = [one for one in late if now_ms >= one.given_up_at(held, quiet_ms)]
         gone, given_up_ms = await self._give_up(due, leases)
         for one in gone:
             changed[one.service].add(one.instance)
-        moments = [answer[3] for answer in answers if answer[3] >= 0]
-        if len(gone) < len(late):  # then the next sweep decides about the rest
-            moments.append(now_ms + SECOND_MS)
         guarded = any(answer[4] for answer in answers) or (bool(late) and now_ms < quiet_ms)
         holding = guarded or holds(leases - len(gone), expired - len(gone))
         what = [word for name, idents in changed.items() for word in named(name, sorted(idents))]
         nobody = [name for name, answer in found.items() if not answer[8]]
-        if nobody:  # there may be more such names
+        moments = [answer[3] for answer in answers]
+        if len(gone) < len(late) or nobody:  # the next sweep decides about the rest, and may find more such names
             moments.append(now_ms + SECOND_MS)
-        await self.slot.swept(what, min(moments, default=-1), holding, nobody)
+        await self.slot.swept(what, earliest(moments), holding, nobody)
         told_ms = {name: answer[7] for name, answer in found.items()} | given_up_ms
         with suppress(RegistryAway):  # if this fails, the next sweep repeats it
             await self._calls.run_each(
@@ -94,8 +96,8 @@ class Sweep:
             )
 
     async def _give_up(self, due: list[Late], leases: int) -> tuple[list[Late], dict[str, int]]:
-        """Give up as many instances as the limit allows, chosen by lot, so that no service loses all at once. Returns
-        them, and the time for each service."""
+        """Give up as many instances as the limit allows, chosen at random so that no service loses all of its instances
+        at once. Returns those given up, and for each service the time at which that happened."""
         if not due:
             return [], {}
         allowed = await self.slot.allow(len(due), allowance(leases))
@@ -114,9 +116,5 @@ class Sweep:
 
 
 def _text(ident: bytes) -> str:
-    """An invalid id finds no instance."""
+    """An id that is not UTF-8 matches no instance."""
     return ident.decode(errors="replace")
-
-
-def _given_up_at(one: Late, quiet_ms: int, *, held: bool) -> int:
-    return given_up_at(one.deadline_ms - one.ttl_ms, one.deadline_ms, one.ttl_ms, held=held, quiet_ms=quiet_ms)

@@ -1,23 +1,23 @@
-"""The state of the mesh as a whole: its revision, its epoch, the log of changes, and the time when leases are due.
+"""The state of the mesh as a whole: its revision, its epoch, the log of changes, and the time of the next sweep.
 
 In a cluster, a service's records and the mesh's own are on different servers. So a change takes three steps. The
 service's function changes the record and marks the change as unreported; `note` adds it to the mesh's log; `said`
 removes the mark. If a step fails, this process repeats it before its next request. And any other process that finds the
-mark notes the change again. So neither a lost answer nor the end of a process leaves others with an old picture. A
+mark notes the change again. So neither a lost answer nor a process that dies leaves others with a stale picture. A
 registration has no mark: it is repeated until it is answered."""
 
 import random
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from meshq.adapters.redis.connecting import RedisCommand
 from meshq.adapters.redis.scripts import Keys, ScriptRunner
 
 TURN_MS = 1000
-"""A process has so long to handle expired leases. Then the next one that asks gets the turn."""
+"""How long a process has for its sweep before the turn passes to the next one that asks."""
 MOST_NAMED = 20
-"""If more instances of a service change, the log names only the service, and readers read all of it."""
+"""If more instances of a service change at once, the log names only the service, and readers reread all of it."""
 _CHANGE = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
 
 
@@ -30,13 +30,13 @@ class MeshMoment(NamedTuple):
     holding: bool
     now_ms: int
     due_ms: int | None
-    """Milliseconds until leases are due; 0: this process must handle them now; None: no lease is."""
+    """Milliseconds until the next sweep. 0: this process must sweep now. None: no sweep is due for this process."""
     whole: bool
-    """Whether `what` has all services, and not only the changed ones."""
+    """Whether `what` lists all services rather than only the changed ones."""
     what: tuple[str, ...]
     """`<service>`. For changes also `<service>/<id>`, or `<service>/` if no instance changed."""
     looks: bool
-    """Whether this user may read all leases, and so takes turns."""
+    """Whether this user may write all leases, and so takes turns at sweeping."""
     more: bool
     """There are more services than one picture can show."""
 
@@ -60,11 +60,16 @@ def revision_of(change: str) -> int:
     return int(change.partition("-")[0])
 
 
+def earliest(times_ms: Iterable[int]) -> int:
+    """The first of these times. -1 stands for never, here as in the functions of lua/."""
+    return min((at for at in times_ms if at >= 0), default=-1)
+
+
 class Base(NamedTuple):
-    """The reader's last picture. It decides what the reader needs for the next one."""
+    """Identifies the reader's last picture, so that only later changes need to be read."""
 
     change: str = ""
-    """The id of the last change in it; "" if there was no picture."""
+    """The id of the picture's last change; "" if there was no picture."""
     epoch: str = ""
     again: bool = True
     """Read everything, whatever changed."""
@@ -74,11 +79,12 @@ class MeshSlot:
     def __init__(self, calls: ScriptRunner, keys: Keys) -> None:
         self._calls = calls
         self._keys = keys
-        self._owed: dict[str, int | None] = {}
-        """A change that is not in the log yet -> when that thing changes next by itself."""
+        self._owed: dict[str, int] = {}
+        """A change that is not in the log yet -> when its service or instance next changes by itself; -1 for never."""
 
     async def look(self, service: str = "", since: Base | None = None) -> MeshMoment:
-        """`service` has just been renewed; "" for none. `since` asks for the changes after that picture."""
+        """`service` is the one that has just renewed a lease, or "". `since` asks for the changes after that
+        picture."""
         if self._owed:
             await self.note("again")
         base = ("-", "", 1) if since is None else (since.change, since.epoch, int(since.again))
@@ -97,7 +103,7 @@ class MeshSlot:
         )
 
     async def glance(self, seen: MeshMoment) -> MeshMoment:
-        """`seen` with the latest change and the epoch. This is the cheapest question."""
+        """`seen`, updated with the latest change and the epoch. This is the cheapest query."""
         if self._owed:
             await self.note("again")
         state = self._keys.mesh[0]
@@ -106,20 +112,19 @@ class MeshSlot:
         return seen._replace(change=change.decode() if known else "0-0", epoch=(epoch or b"").decode(errors="replace"))
 
     async def note(self, op: str, what: str = "", due_ms: int = -1, *, forgotten: str = "") -> int:
-        """Log the change of `what` (see `named`). `due_ms` is the time of its next change by itself, -1 for never.
+        """Log the change of `what` (see `named`). `due_ms` is when `what` next changes by itself, -1 for never.
         `forgotten` is a service that no longer exists. Returns the revision."""
         if what:
-            self._owe(what, due_ms)
+            self._owed[what] = earliest((due_ms, self._owed.get(what, -1)))
         owed = dict(self._owed)
-        dues = [due for due in owed.values() if due is not None]
-        change = await self._run("note", op, " ".join(owed), min(dues, default=-1), forgotten)
+        change = await self._run("note", op, " ".join(owed), earliest(owed.values()), forgotten)
         self._paid(owed)
         return revision_of(change.decode())
 
     async def swept(self, changed: Sequence[str], due_ms: int, holding: bool, nobody: Sequence[str]) -> None:
-        """`nobody` has names from the list of services that have no records."""
+        """`nobody` holds the listed services that have no records."""
         for what in changed:
-            self._owe(what, -1)
+            self._owed.setdefault(what, -1)
         owed = dict(self._owed)
         await self._run("swept", " ".join(owed), due_ms, int(holding), *nobody)
         self._paid(owed)
@@ -129,18 +134,13 @@ class MeshSlot:
         await self._run("lose", epoch)
 
     async def allow(self, wanted: int, most: int) -> int:
-        """How many of `wanted` instances may be given up now, if `most` may be within a second."""
+        """How many of `wanted` instances may be given up now, at a limit of `most` per second."""
         allowed: int = await self._calls.run("mesh/allow", self._keys.mesh, (wanted, most))
         return allowed
 
-    def _owe(self, what: str, due_ms: int) -> None:
-        before = self._owed.get(what)
-        due = None if due_ms < 0 else due_ms
-        self._owed[what] = due if before is None else before if due is None else min(before, due)
-
-    def _paid(self, owed: dict[str, int | None]) -> None:
+    def _paid(self, owed: dict[str, int]) -> None:
         for what, due in owed.items():
-            if what in self._owed and self._owed[what] == due:
+            if self._owed.get(what) == due:
                 del self._owed[what]
 
     async def _run(self, name: str, *args: object) -> Any:

@@ -1,14 +1,20 @@
-"""The picture of the mesh, read from Redis.
+"""Reads the picture of the mesh from Redis, and waits for it to change.
 
 One function reads the records of each service. A reader that follows the changes reads only the services that the log
-names since its last picture. If the log no longer reaches back so far, because it was trimmed or data were lost, the
+names since its last picture. If the log no longer reaches back that far, because it was trimmed or data were lost, the
 reader reads everything. Loads and renewals are not changes, so they may be as old as the last whole picture (at most
-MOST_AGE). A reader that did not wait for changes since its last picture gets a whole one."""
+MOST_AGE). A reader that did not wait for changes since its last picture gets a whole one.
+
+In a mesh of up to a few thousand instances, each watcher waits in a blocking read of the log, over a connection of its
+own. In a larger mesh it polls the revision about once a second: by default Redis accepts 10,000 connections, and it
+could not wake all watchers within a second."""
 
 import asyncio
 import hashlib
 import logging
+import random
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import NamedTuple
@@ -17,18 +23,16 @@ import msgpack
 
 from meshq.adapters.redis import records
 from meshq.adapters.redis.leases import Sweep
-from meshq.adapters.redis.mesh import Base, MeshMoment, MeshSlot
-from meshq.adapters.redis.scripts import FunctionCall, Keys, ScriptRunner
+from meshq.adapters.redis.mesh import Base, MeshMoment
+from meshq.adapters.redis.scripts import FunctionCall, Keys, Logged, ScriptRunner, UnreadableAnswer
 from meshq.core.instances import Current, ServiceRecord, Snapshot, holds
 from meshq.core.names import Version, parse_major, parse_version
 from meshq.core.policy import Policy
 
 log = logging.getLogger(__name__)
 
-MAX_REMEMBERED = 1000
-"""Broken records are remembered, so that each is logged once."""
 MOST_SAID = 100
-"""Characters of an instance's id in a log line."""
+"""Most characters of an instance's id in a log line."""
 
 
 class ServicePart(NamedTuple):
@@ -42,7 +46,7 @@ class ServicePart(NamedTuple):
     """The number of instances that are not given up."""
     expired: int
     unsaid: bool
-    """Time has changed something that is not in the log yet."""
+    """A lease has expired or a pause has ended, and the log does not say so yet."""
     late: bool
     """An instance can be given up."""
     born: bytes
@@ -53,13 +57,13 @@ class ServicePart(NamedTuple):
 
     @property
     def known(self) -> bool:
-        """Whether there is more than a name. Anybody could have written the name."""
+        """Whether the service has any data besides its name, which any user could have listed."""
         return bool(self.service.majors or self.service.instances or self.policy_ms)
 
 
 class ServiceReader:
     def __init__(self) -> None:
-        self._broken: set[tuple[str, str, bytes]] = set()
+        self._logged = Logged()
 
     def read(self, name: str, packed: bytes, before: ServicePart | None, only: Sequence[str] | None) -> ServicePart:
         """The service as it is now. With `only`, the answer has just these instances, and the others are taken from
@@ -71,7 +75,7 @@ class ServiceReader:
         for ident in (*deadlines, *gone[::2]):
             try:
                 entries.append(records.read(name, ident, known, deadlines, now, memory))
-            except Exception as error:  # noqa: BLE001 - whatever is in there, the other services have to be read
+            except Exception as error:  # noqa: BLE001 - a bad record must not hide the others
                 self._note_broken(name, ident.decode(errors="replace"), known.get(ident, b""), error)
         what = records.pairs(about)
         policy_ms, policy = self._policy(name, put or b"", memory)
@@ -108,7 +112,7 @@ class ServiceReader:
                 policy, fault = memory.read(b":policy", text, partial(records.read_policy, name))
         except Exception as error:  # noqa: BLE001 - as above
             at_ms, policy, fault = 0, records.closed(name), repr(error)
-        if fault and self._is_new(name, "route policy", put):
+        if fault and self._logged.is_new(name, "route policy", hashlib.sha256(put).digest()):
             log.warning(
                 "only operators may call %s, because this release of meshq cannot read who else may (%s). Upgrade meshq here, or name the "
                 "callers in a way that this release reads: meshq route set %s --allow SERVICE",
@@ -134,16 +138,8 @@ class ServiceReader:
         """Log each unreadable record once, and leave it alone. A later version of meshq or another program may have
         written it."""
         what = what[:MOST_SAID]
-        if self._is_new(service, what, content):
+        if self._logged.is_new(service, what, hashlib.sha256(content).digest()):
             log.warning("the registry's record of %s %s cannot be read and is left out: %r", service, what, error)
-
-    def _is_new(self, service: str, what: str, content: bytes) -> bool:
-        """Whether this unreadable record was not logged yet. Beyond MAX_REMEMBERED none is new."""
-        mark = (service, what, hashlib.sha256(content).digest())
-        if mark in self._broken or len(self._broken) >= MAX_REMEMBERED:
-            return False
-        self._broken.add(mark)
-        return True
 
 
 def _returned(text: bytes, now_ms: int) -> int:
@@ -154,43 +150,76 @@ def _returned(text: bytes, now_ms: int) -> int:
 
 READINGS = 40_000
 """Instances per second that all followers together may read in whole pictures; each costs Redis some 7 us. So in a mesh
-of 100 each follower reads a whole picture every 0.25 s, in one of 1,000 every 25 s, in one of 1,500 every minute."""
+of 100 instances each follower reads a whole picture every 0.25 s, in one of 1,000 every 25 s, in one of 1,500 every
+minute."""
 MOST_AGE = 600.0
-"""But no follower waits longer than so many seconds, so loads and renewals are never older. In a mesh of 5,000 that
-takes 0.3 of Redis's time, in a larger one more. After a change, followers wait twice as long: all hear of it at once,
-and would all read at once."""
+"""Most seconds between a follower's whole pictures, and so the greatest age of loads and renewals. In a mesh of 5,000
+that takes 30 % of Redis's time, in a larger one more. After a change the limit doubles, because all followers hear of
+the change together and would all read at once."""
+MANY = 3000
+"""Above this number of instances, watchers poll the revision."""
+ASK_EVERY = (0.5, 1.1)
+"""The range of seconds between two polls; each pause is drawn at random."""
+FEW = 500
+"""Up to this number of instances, each watcher wakes when a sweep is due. In a larger mesh, renewing instances start
+the sweep soon enough."""
+GAP = 0.1
+"""Least seconds between two changes that are reported to a watcher."""
+REST = 10
+"""After a picture, a watcher also rests for this multiple of the time that the picture took. So watchers take only a
+small share of a busy Redis."""
+MOST_REST = 0.5
+"""The longest such rest, in seconds."""
 
 
 class PictureReader:
-    def __init__(self, calls: ScriptRunner, keys: Keys, slot: MeshSlot, sweep: Sweep) -> None:
+    def __init__(self, calls: ScriptRunner, waiting: ScriptRunner, keys: Keys, sweep: Sweep) -> None:
+        """`waiting` is for blocking reads."""
         self._calls = calls
+        self._waiting = waiting
         self._keys = keys
-        self._slot = slot
         self._sweep = sweep
         self._reader = ServiceReader()
         self._parts: Mapping[str, ServicePart] = {}
         self._seen: MeshMoment | None = None
-        """The mesh in the last picture."""
+        """The state of the mesh in the last picture."""
         self._whole_at = 0.0
         self._follows = False
+        """The reader has waited for changes since the last picture."""
         self._told = False
+        """The reader has heard of a change since the last picture."""
+        self._not_before = 0.0
         self.instances = 0
-        """Their number in the last picture."""
-        self.took = 0.0
+        """The number of instances in the last picture."""
+        self._took = 0.0
         """Seconds that the last picture took."""
 
-    @property
-    def epoch(self) -> str | None:
-        """The epoch of the last picture; None before the first."""
-        return None if self._seen is None else self._seen.epoch
-
-    def follow(self) -> None:
-        """Call this for a reader that waits for changes."""
+    async def changed(self, revision: int, timeout: float) -> int:
+        clock = asyncio.get_running_loop().time
+        end = clock() + timeout
         self._follows = True
-
-    def tell(self) -> None:
-        """Call this when such a reader hears of a change."""
+        seen = await self._sweep.look()
+        while seen.revision == revision and (self._seen is None or self._seen.epoch == seen.epoch):
+            left = end - clock()
+            if left <= 0:
+                return revision
+            seen = await self._next(seen, left)
+        await asyncio.sleep(max(0.0, min(self._not_before, end) - clock()))
         self._told = True
+        self._not_before = clock() + max(GAP, min(REST * self._took, MOST_REST))
+        return seen.revision
+
+    async def _next(self, seen: MeshMoment, left: float) -> MeshMoment:
+        """The state of the mesh after the next change, or after at most `left` seconds."""
+        if self.instances > MANY:
+            await self._waiting.link.rest()
+            await asyncio.sleep(min(left, random.uniform(*ASK_EVERY)))
+            return await self._sweep.slot.glance(seen)
+        if seen.due_ms is not None and self.instances <= FEW:
+            left = min(left, seen.due_ms / 1000)
+        with suppress(UnreadableAnswer):  # an unreadable answer is a change too
+            await self._waiting.follow(self._keys.log, seen.change, 1, left)
+        return await self._sweep.look()
 
     async def take(self) -> Snapshot:
         clock = asyncio.get_running_loop().time
@@ -206,19 +235,18 @@ class PictureReader:
             and self._seen.epoch == seen.epoch
             and _is_another(self._parts, parts, whole=seen.whole)
         ):
-            await self._slot.lose(seen.epoch)
+            await self._sweep.slot.lose(seen.epoch)
             seen, parts = await self._read(again=True)
         if seen.whole:
             self._whole_at = began
         self._follows = self._told = False
         self._seen, self._parts = seen, {name: part for name, part in parts.items() if part.known}
         self.instances = sum(len(part.service.instances) for part in parts.values())
-        self.took = clock() - began
+        self._took = clock() - began
         return _joined(seen, parts)
 
     async def _read(self, *, again: bool) -> tuple[MeshMoment, Mapping[str, ServicePart]]:
-        # The revision first. If something changes during the reading, the reader sees that change twice, but never
-        # misses it.
+        # Read the revision first. A change during the read is then seen twice, but never missed.
         before, last = self._parts, self._seen
         since = Base() if last is None else Base(last.change, last.epoch, again)
         seen = await self._sweep.look(since=since)
@@ -240,7 +268,7 @@ class PictureReader:
 
 
 def _by_service(what: tuple[str, ...], known: Mapping[str, ServicePart]) -> dict[str, list[str] | None]:
-    """Service -> its changed instances, maybe none. None: read the whole service."""
+    """Service -> its changed instances (possibly an empty list), or None to read the whole service."""
     found: dict[str, list[str] | None] = {}
     for word in what:
         name, part, ident = word.partition("/")
@@ -252,8 +280,8 @@ def _by_service(what: tuple[str, ...], known: Mapping[str, ServicePart]) -> dict
 
 
 def _is_ahead(seen: MeshMoment, parts: Mapping[str, ServicePart], guard_ms: int) -> bool:
-    """Whether the picture shows changes that are not in the log yet, or are due now. Either a process is handling them,
-    or it died before it did, or many instances came back at once."""
+    """Whether the picture shows changes that are not in the log yet, or are due now. That happens while a process is
+    sweeping, if it died before it finished, or if many instances came back at once."""
     if not seen.whole:
         return False
     held = holds(sum(part.leases for part in parts.values()), sum(part.expired for part in parts.values()))
@@ -264,7 +292,8 @@ def _is_ahead(seen: MeshMoment, parts: Mapping[str, ServicePart], guard_ms: int)
 
 
 def _is_another(before: Mapping[str, ServicePart], after: Mapping[str, ServicePart], *, whole: bool) -> bool:
-    """Whether a service's data were lost. A service without data was retired, unless `after` has all services."""
+    """Whether a service's data were lost. A service that has no data any more counts as retired, unless the picture is
+    `whole`."""
     both = ((old.born, after[name].born) for name, old in before.items() if old.born and name in after)
     return any(new != old and (new or whole) for old, new in both)
 

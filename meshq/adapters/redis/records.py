@@ -11,9 +11,10 @@ import msgpack
 from meshq.core import known_subscriptions
 from meshq.core.instances import Commands, Current, Instance, Load, Pause, State, visible_state
 from meshq.core.known_subscriptions import Known
+from meshq.core.maps import BadMap
 from meshq.core.names import MAX_MAJOR, OPERATOR, Version, parse_major, parse_version
 from meshq.core.policy import Policy
-from meshq.core.policy_parsing import KEYS, BadPolicy, parse_policy, policy_as_json
+from meshq.core.policy_parsing import KEYS, parse_policy, policy_as_json
 
 CURRENT_MARKS = ("asleep", "chosen")
 """The boolean fields of Current."""
@@ -37,16 +38,16 @@ class InstanceEntry(NamedTuple):
 
     instance: Instance
     expired: bool
-    """Its lease ran out, but it was not given up."""
+    """The lease has expired, but the instance is not given up."""
     unsaid: bool
-    """Its lease ran out or its pause ended, and that is not in the log yet."""
+    """The lease has expired or a pause has ended, and the log does not say so yet."""
     late: bool
     """The instance can be given up."""
 
 
 def record(instance: Instance, process: str = "") -> bytes:
-    """`process` is a token of the process that registers the instance. No value may be bytes: Redis's scripts read the record too,
-    and their msgpack does not know them."""
+    """`process` identifies the registering process. No value may be bytes: Redis's scripts read the record too, and
+    their msgpack has no binary type."""
     return _packed(
         {
             "version": str(instance.version),
@@ -84,7 +85,7 @@ def current(kept: Current) -> str:
 
 
 def version_order(version: Version) -> str:
-    """A text that compares, byte by byte, like the version's precedence. It has no colon.
+    """A string whose byte order is the versions' precedence. It contains no colon.
 
     A pre-release comes before its release: "!" and digits are below "~". Numeric fields come before others, and compare
     by length first. "!" is below every character of a field, so fewer fields come before more."""
@@ -101,15 +102,16 @@ def _packed(content: object) -> bytes:
 
 
 MOST = 2**53
-"""The largest number that Lua counts exactly."""
+"""The largest integer that Lua represents exactly."""
 
 
 class RecordCache:
-    """The contents of one service's fields. They rarely change, so most need no parsing. Only fields of the present
-    answer are kept."""
+    """The parsed fields of one service. They rarely change, so most need no parsing again. Only the fields of the
+    current answer are kept."""
 
     def __init__(self, before: "RecordCache | None", but: Sequence[str] | None) -> None:
-        """Begin with the fields `before`, except those of the instances in `but`; None: without any."""
+        """Carry over the fields of `before`, except those of the instances in `but`. If `but` is None, carry over only
+        the fields that are read again."""
         self._before: dict[bytes, tuple[bytes, Any]] = {} if before is None else before._now
         self._now: dict[bytes, tuple[bytes, Any]] = {} if but is None else self._before.copy()
         for ident in but or ():
@@ -223,18 +225,18 @@ def _unpacked(packed: bytes) -> dict[Any, Any]:
     except (msgpack.UnpackException, RecursionError) as error:
         raise ValueError("not msgpack") from error
     if not isinstance(content, dict):
-        raise ValueError("not a map")  # noqa: TRY004 - what cannot be read is one kind of fault
+        raise ValueError("not a map")  # noqa: TRY004 - all unreadable data raise ValueError
     return content
 
 
 def closed(service: str) -> Policy:
-    """For a policy that does not tell this release who may call: it could keep out anybody but operators."""
+    """Replaces a policy whose `allow` this release cannot read. The real one might exclude anyone but operators."""
     return Policy(service, allow=frozenset({OPERATOR}))
 
 
 def read_policy(service: str, text: bytes) -> tuple[Policy, str]:
-    """What this release understands of a policy, which a later release may have written. If it does not understand `allow`, only operators
-    may call, and the second value says what is wrong; otherwise that is ""."""
+    """Parse the parts of a policy that this release understands; a later release may have written it. If `allow` is
+    unreadable, only operators may call, and the second value says why. Otherwise the second value is ""."""
     try:
         stored = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -242,10 +244,10 @@ def read_policy(service: str, text: bytes) -> tuple[Policy, str]:
     if not isinstance(stored, dict):
         return closed(service), "it is not a map"
     given, fault = {key: value for key, value in stored.items() if key in KEYS}, ""
-    while True:  # a key may be wrong only without another one that was left out
+    while True:  # dropping one key may make another invalid
         try:
             return parse_policy(service, given), fault
-        except BadPolicy as bad:
+        except BadMap as bad:
             unread = {place.partition(".")[0] for place, _ in bad.faults}
             for key in unread:
                 del given[key]
@@ -258,7 +260,7 @@ def subscription(known: Known) -> str:
 
 
 def subscriptions(flat: Sequence[bytes], now_ms: int) -> Iterator[Known]:
-    """Parse the answer of subscriptions.lua. Entries of other versions are left out."""
+    """Parse the answer of subscriptions.lua. Entries that this version cannot read are skipped."""
     for text in flat[1::2]:
         at, _, about = text.partition(b" ")
         with suppress(ValueError):

@@ -14,26 +14,30 @@ from meshq.adapters.redis.connecting import RedisCommand, Tls, connect
 from meshq.adapters.redis.leases import Sweep
 from meshq.adapters.redis.mesh import MeshSlot, word
 from meshq.adapters.redis.picture import PictureReader
-from meshq.adapters.redis.scripts import CALL_SECONDS, FunctionCall, Keys, ScriptRunner, UnreadableAnswer, said
+from meshq.adapters.redis.scripts import CALL_SECONDS, FunctionCall, Keys, Logged, ScriptRunner, UnreadableAnswer, said
 from meshq.adapters.redis.url import Password, parse
-from meshq.adapters.redis.watch import BLOCK_SECONDS, Watch
 from meshq.core.continued import Lost
 from meshq.core.instances import PAUSE_KEPT_MS, TTL_MS, Current, Instance, Load, Renewal, Snapshot, State
 from meshq.core.known_subscriptions import Known
 from meshq.core.names import check_service, parse_major, parse_topic
 from meshq.core.policy import Policy
 from meshq.core.reports import Report, Reported, decode_report, encode_report
-from meshq.ports import Fenced, RegistryAway
+from meshq.ports import ANNOUNCEMENTS_KEPT, BEGINNING, Announced, Fenced, RegistryAway
 
 log = logging.getLogger(__name__)
 CALLERS_KEPT_MS = 24 * 3_600_000
 MAX_REMEMBERED = 10_000
-"""One client remembers its writes to so many instances: the latest."""
+"""Most instances whose writes one client counts. The most recently written ones are kept."""
+MOST_SERVICES = 10_000
+"""The same limit as for a picture (lua/mesh/look.lua)."""
+READ_AT_ONCE = 1000
+NEW = "$"
+"""The stream id that makes XREAD return only new entries."""
 
 
 class RedisRegistry:
     """`ports.Registry`. An invalid URL raises ValueError. `tls` returns the context for a TLS URL, by default with the
-    system's authorities. `ttl_ms` is for instances that give none."""
+    system's CAs. `ttl_ms` is the default for instances that set none."""
 
     def __init__(
         self, url: str, mesh: str, *, tls: Tls | None = None, password: Password | None = None, ttl_ms: int = TTL_MS
@@ -46,20 +50,13 @@ class RedisRegistry:
         """For blocking reads."""
         self._slot = MeshSlot(self._calls, self._keys)
         self._sweep = Sweep(self._calls, self._keys, self._slot, ttl_ms)
-        self._pictures = PictureReader(self._calls, self._keys, self._slot, self._sweep)
-        self._watch = Watch(self._waiting, self._keys, self._sweep, self._pictures)
-        self._reports = ReportReader(self._calls, self._keys)
-        self._wakes = AnnouncementStream(self._calls, self._waiting, self._keys.wakes, WAKES_KEPT)
-        self._answers = AnnouncementStream(self._calls, self._waiting, self._keys.answers, 1)
-        self._permits = AnnouncementStream(self._calls, self._waiting, self._keys.permits, PERMITS_KEPT)
+        self._pictures = PictureReader(self._calls, self._waiting, self._keys, self._sweep)
+        self._unreadable_reports = Logged()
         self._writes: dict[tuple[str, str, int], int] = {}
-        """(service, id, generation) of an instance that is renewed here -> the number of writes to it. If Redis knows
-        of fewer, it has lost some, in a failover or a crash."""
+        """(service, id, generation) of an instance that this process renews -> the number of writes to it. If Redis
+        knows of fewer, it has lost some, in a failover or a crash."""
         self._process = f"{random.getrandbits(64):016x}"
         """Identifies this process in its registrations."""
-
-    async def open(self) -> None:
-        """Connections are made when they are needed."""
 
     async def close(self) -> None:
         await self._calls.link.close()
@@ -94,7 +91,7 @@ class RedisRegistry:
             records.load(load),
             self._writes.get(mark, 0),
             self._sweep.guard_ms,
-            packed(report),
+            b"" if report is None else encode_report(report),
         )
         keys = self._keys.service(service)
         standing, now, changed, writes, _ = await self._calls.run("service/renew", keys, args)
@@ -165,26 +162,24 @@ class RedisRegistry:
         return await self._pictures.take()
 
     async def changed(self, revision: int, timeout: float) -> int:
-        return await self._watch.changed(revision, timeout)
+        return await self._pictures.changed(revision, timeout)
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        await self._put(service, records.policy(policy), "")
+        await self._change("put_policy", service, self._keys.with_policy(service), records.policy(policy), "")
 
     async def put_back(self, service: str, lost: Lost) -> None:
         majors = (word for major, version in lost.majors.items() for word in (major, str(version)))
-        await self._put(service, records.policy(lost.policy), lost.policy_ms, *majors)
-
-    async def _put(self, service: str, *args: object) -> None:
-        now, changed = await self._calls.run("service/put_policy", self._keys.with_policy(service), args)
-        if changed:
-            await self._slot.note("put_policy", f"{service}/")
-            await self._said(service, now)
+        keys = self._keys.with_policy(service)
+        await self._change("put_policy", service, keys, records.policy(lost.policy), lost.policy_ms, *majors)
 
     async def keep_current(self, service: str, current: Current) -> None:
-        args = (records.current(current),)
-        now, changed = await self._calls.run("service/keep_current", self._keys.service(service), args)
+        await self._change("keep_current", service, self._keys.service(service), records.current(current))
+
+    async def _change(self, script: str, service: str, keys: list[str], *args: object) -> None:
+        """Change the service itself rather than one of its instances."""
+        now, changed = await self._calls.run(f"service/{script}", keys, args)
         if changed:
-            await self._slot.note("keep_current", f"{service}/")
+            await self._slot.note(script, f"{service}/")
             await self._said(service, now)
 
     async def called(self, caller: str, topics: Sequence[str]) -> None:
@@ -234,125 +229,55 @@ class RedisRegistry:
         return bool(free)
 
     async def reports(self) -> Sequence[Reported]:
-        return await self._reports.read()
-
-    async def keep_copied(self, service: str, queue: str, copied: Mapping[str, int] | None) -> None:
-        args = (queue, packed(None if copied is None else Report(copied=copied)))
-        await self._calls.run("service/keep_copied", self._keys.service(service), args)
-
-    async def wake(self, topics: Sequence[str]) -> None:
-        await self._wakes.add(topics)
-
-    async def woken(self, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        return await self._wakes.after(after, timeout)
-
-    async def tell_answers(self, answers: str) -> None:
-        await self._answers.add([answers])
-
-    async def answers(self, after: str, timeout: float) -> tuple[str, str]:
-        at, told = await self._answers.after(after or BEGINNING, timeout)
-        return at, told[-1] if told else ""
-
-    async def permit(self, words: Sequence[str]) -> None:
-        await self._permits.add(words)
-
-    async def permits(self) -> Sequence[str]:
-        return (await self._permits.after(BEGINNING, 0))[1]
-
-
-MOST_SERVICES = 10_000
-"""The same limit as for a picture (lua/mesh/look.lua)."""
-MAX_UNREADABLE = 1000
-"""Instances with unreadable reports are remembered, so that each is logged once."""
-
-
-def packed(report: Report | None) -> bytes:
-    """The argument of renew.lua."""
-    return b"" if report is None else encode_report(report)
-
-
-class ReportReader:
-    def __init__(self, calls: ScriptRunner, keys: Keys) -> None:
-        self._calls = calls
-        self._keys = keys
-        self._broken: set[tuple[str, str]] = set()
-
-    async def read(self) -> list[Reported]:
         key = self._keys.services
-        services = sorted(
-            self._calls.readable(await self._calls.ask(RedisCommand(key, ("SRANDMEMBER", key, MOST_SERVICES))), key)
-        )
-        answers = await self._calls.run_each(
-            [FunctionCall("service/reports", self._keys.service(name), ()) for name in services]
-        )
-        found = zip(services, answers, strict=True)
-        return [each for name, answer in found if answer is not None for each in self._of_service(name, answer)]
+        names = await self._calls.ask(RedisCommand(key, ("SRANDMEMBER", key, MOST_SERVICES)))
+        services = sorted(self._calls.readable(names, key))
+        calls = [FunctionCall("service/reports", self._keys.service(name), ()) for name in services]
+        found = zip(services, await self._calls.run_each(calls), strict=True)
+        return [each for name, answer in found if answer is not None for each in self._reports_of(name, answer)]
 
-    def _of_service(self, service: str, answer: bytes) -> Iterator[Reported]:
-        flat = msgpack.unpackb(answer, raw=True)
-        for ident, text in zip(flat[::2], flat[1::2], strict=True):
+    def _reports_of(self, service: str, answer: bytes) -> Iterator[Reported]:
+        for ident, text in records.pairs(msgpack.unpackb(answer, raw=True)).items():
             instance = ident.decode(errors="replace")
             at, _, content = text.partition(b" ")
             try:
                 yield Reported(service, instance, records.number(at), decode_report(content))
-            except ValueError as error:
-                self._note_broken(service, instance, error)
+            except ValueError as error:  # a later version of meshq may have written the report
+                if self._unreadable_reports.is_new(service, instance):
+                    log.warning(
+                        "the report of %s %s in Redis cannot be read and is left out: %s", service, instance, error
+                    )
 
-    def _note_broken(self, service: str, instance: str, error: ValueError) -> None:
-        """A later version of meshq may have written the report."""
-        mark = (service, instance)
-        if mark not in self._broken and len(self._broken) < MAX_UNREADABLE:
-            self._broken.add(mark)
-            log.warning("the report of %s %s in Redis cannot be read and is left out: %s", service, instance, error)
+    async def keep_copied(self, service: str, queue: str, copied: Mapping[str, int] | None) -> None:
+        args = (queue, b"" if copied is None else encode_report(Report(copied=copied)))
+        await self._calls.run("service/keep_copied", self._keys.service(service), args)
 
+    async def announce(self, kind: Announced, words: Sequence[str]) -> None:
+        """Redis assigns the entry's id, which is its position. A long stream may keep a few more entries than asked."""
+        key, kept = self._keys.announced[kind], ANNOUNCEMENTS_KEPT[kind]
+        most = ("MAXLEN", "=" if kept < 100 else "~", kept)
+        await self._calls.ask(RedisCommand(key, ("XADD", key, *most, "*", "topics", " ".join(words))))
 
-WAKES_KEPT, PERMITS_KEPT = 1000, 20
-BEGINNING = "0-0"
-READ_AT_ONCE = 1000
-NEW = "$"
-"""Reads only new entries."""
-
-
-class AnnouncementStream:
-    """A stream with any number of followers. There are three streams: topics that have messages but no instance, the
-    decisions of the replicas of `meshq signals`, and permits of operators.
-
-    Redis assigns the ids. An entry's field `topics` has the words, separated by spaces."""
-
-    def __init__(self, calls: ScriptRunner, waiting: ScriptRunner, key: str, kept: int) -> None:
-        """`waiting` is for blocking reads. The stream keeps the last `kept` entries, or a few more."""
-        self._calls = calls
-        self._waiting = waiting
-        self._key = key
-        self._most = ("MAXLEN", "=" if kept < 100 else "~", kept)
-
-    async def add(self, words: Sequence[str]) -> None:
-        await self._calls.ask(RedisCommand(self._key, ("XADD", self._key, *self._most, "*", "topics", " ".join(words))))
-
-    async def after(self, last: str, timeout: float) -> tuple[str, Sequence[str]]:
-        """See `ports.Registry.woken`."""
-        clock = asyncio.get_running_loop().time
+    async def announced(self, kind: Announced, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        key, clock = self._keys.announced[kind], asyncio.get_running_loop().time
         end = clock() + timeout
-        last = last or await self._last()
+        after = after or await self._last_id(key)
         while True:
-            block = max(1, round(min(end - clock(), BLOCK_SECONDS) * 1000))
-            words = ("XREAD", "COUNT", READ_AT_ONCE, "BLOCK", block, "STREAMS", self._key, last)
             try:
-                answer = await self._waiting.ask(RedisCommand(self._key, words), block / 1000)
+                entries = await self._waiting.follow(key, after, READ_AT_ONCE, end - clock())
             except UnreadableAnswer:
                 return NEW, ()
-            if answer:
-                ((_, entries),) = answer
+            if entries:
                 return entries[-1][0].decode(), _words(entries)
             if clock() >= end:
-                return last, ()
+                return after, ()
 
-    async def _last(self) -> str:
+    async def _last_id(self, key: str) -> str:
         try:
-            found = await self._calls.ask(RedisCommand(self._key, ("XREVRANGE", self._key, "+", "-", "COUNT", 1)))
+            found = await self._calls.ask(RedisCommand(key, ("XREVRANGE", key, "+", "-", "COUNT", 1)))
         except UnreadableAnswer:
             return NEW
-        return found[0][0].decode() if found else "0-0"
+        return found[0][0].decode() if found else BEGINNING
 
 
 def _words(entries: Sequence[tuple[bytes, Mapping[bytes, bytes]]]) -> tuple[str, ...]:

@@ -1,7 +1,7 @@
 """Runs the functions in lua/, and names the registry's keys.
 
-Redis keeps the functions beside its data, in one library for each version of them. So users without the right to load
-code can run them. If the library is missing, the first user with that right loads it.
+Redis keeps the functions beside its data, in one library for each version of their code. So users without the right to
+load code can run them. If the library is missing, the first user with that right loads it.
 
 Every call has a time limit. Every failure is a RegistryAway that says what to do.
 
@@ -14,7 +14,7 @@ In a cluster, keys with the same {...} are on one server, and one function can u
 import asyncio
 import hashlib
 import logging
-from collections.abc import Awaitable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Hashable, Iterable, Iterator, Sequence
 from functools import cache
 from importlib.resources import files
 from typing import Any, NamedTuple
@@ -24,11 +24,11 @@ from redis.exceptions import NoPermissionError, RedisError
 from meshq.adapters.redis.connecting import RedisCommand, RedisConnection, TooLarge
 from meshq.adapters.redis.url import FAILURES, RedisUrl, explain, is_missing, is_of_its_keys
 from meshq.core.names import check_service
-from meshq.ports import NotAllowed, RegistryAway
+from meshq.ports import Announced, NotAllowed, RegistryAway
 
 log = logging.getLogger(__name__)
 COMMON = {"mesh": "common", "service": "common", "store": "each"}
-"""Folder -> the file whose text stands before every function of the folder."""
+"""Folder -> the file that is prepended to each of its functions."""
 READING = frozenset(
     ("service/snapshot", "service/some", "service/reports", "store/request", "store/get"),
 )
@@ -105,7 +105,7 @@ async def evaluate(link: RedisConnection, calls: Sequence[FunctionCall]) -> list
 
 
 async def _may_load(link: RedisConnection, key: str) -> bool:
-    """Try with nothing to load: the library is large, and thousands of sidecars may find it missing."""
+    """Probe the right with an empty library: the real one is large, and thousands of sidecars may find it missing."""
     (answer,) = await link.ask([RedisCommand(key, ("FUNCTION", "LOAD", ""))])
     return not isinstance(answer, NoPermissionError)
 
@@ -117,23 +117,42 @@ def _command(call: FunctionCall) -> RedisCommand:
 
 CALL_SECONDS = 2.0
 """The longest that one call waits for Redis."""
+BLOCK_SECONDS = 2.0
+"""The longest blocking read, so that a dead connection is noticed soon."""
 LOT = 1000
 """Most functions in one round trip."""
 MAX_REMEMBERED = 1000
-"""Foreign data are remembered, so that each is logged once."""
+"""Most faults that one `Logged` remembers."""
 MOST_SAID = 100
-"""Bytes of foreign data in a log line."""
+"""Most bytes of foreign data in a log line."""
 
 
 class UnreadableAnswer(RegistryAway):
-    """The answer is larger than anything that meshq writes. It is ignored; otherwise its writer could stop all
-    readers."""
+    """The answer is larger than anything that meshq writes. It is ignored; otherwise the program that wrote the data
+    could block all readers."""
+
+
+_AWAY: dict[type[Exception], type[RegistryAway]] = {TooLarge: UnreadableAnswer, NoPermissionError: NotAllowed}
+
+
+class Logged:
+    """Remembers unreadable data in Redis, so that each fault is logged once."""
+
+    def __init__(self) -> None:
+        self._known: set[Hashable] = set()
+
+    def is_new(self, *fault: Hashable) -> bool:
+        """True only the first time for each fault. Always False once MAX_REMEMBERED faults are known."""
+        if fault in self._known or len(self._known) >= MAX_REMEMBERED:
+            return False
+        self._known.add(fault)
+        return True
 
 
 class ScriptRunner:
     def __init__(self, url: RedisUrl, link: RedisConnection) -> None:
         self._url = url
-        self._broken: set[str] = set()
+        self._logged = Logged()
         self.link = link
 
     async def run(self, name: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
@@ -144,8 +163,8 @@ class ScriptRunner:
         return await self._within(CALL_SECONDS, evaluate(self.link, calls)) if calls else []
 
     async def run_each(self, calls: Sequence[FunctionCall]) -> list[Any]:
-        """Like `run_all`, but the answer is None if a function failed because of the data in its keys. Large numbers
-        are split, and each part has its own time."""
+        """Like `run_all`, but the answer is None if a function failed because of the data in its keys. Calls go in
+        batches of LOT, each with its own timeout."""
         answers: list[Any] = []
         for first in range(0, len(calls), LOT):
             answers += await self._within(CALL_SECONDS, self._apart(calls[first : first + LOT]))
@@ -160,7 +179,7 @@ class ScriptRunner:
         return answers
 
     def readable(self, words: Iterable[bytes], key: str) -> Iterator[str]:
-        """The words that begin with a service's name, as all words under this key should."""
+        """Yield the words that start with a service name, as all words under `key` should. Log and skip the others."""
         for word in words:
             try:
                 text = word.decode()
@@ -171,13 +190,19 @@ class ScriptRunner:
                 yield text
 
     def _leave_alone(self, what: str) -> None:
-        if what not in self._broken and len(self._broken) < MAX_REMEMBERED:
-            self._broken.add(what)
+        if self._logged.is_new(what):
             log.warning("Redis holds something at %s that meshq did not write; it is left alone", what)
 
-    async def ask(self, command: RedisCommand, waits: float = 0) -> Any:
-        """Send a single command. Redis may wait `waits` seconds before it answers."""
-        return (await self._within(waits + CALL_SECONDS, self.link.ask([command])))[0]
+    async def ask(self, command: RedisCommand) -> Any:
+        return (await self._within(CALL_SECONDS, self.link.ask([command])))[0]
+
+    async def follow(self, stream: str, after: str, most: int, seconds: float) -> Any:
+        """At most `most` entries after the id `after`. Redis waits for the first one, at most `seconds` and at most
+        BLOCK_SECONDS."""
+        block = max(1, round(min(seconds, BLOCK_SECONDS) * 1000))
+        command = RedisCommand(stream, ("XREAD", "COUNT", most, "BLOCK", block, "STREAMS", stream, after))
+        (answer,) = await self._within(block / 1000 + CALL_SECONDS, self.link.ask([command]))
+        return answer[0][1] if answer else []
 
     async def _within(self, seconds: float, work: Awaitable[list[Any]]) -> list[Any]:
         try:
@@ -187,11 +212,7 @@ class ScriptRunner:
                 if isinstance(answer, RedisError):
                     raise answer
         except FAILURES as error:
-            kinds: dict[type[Exception], type[RegistryAway]] = {
-                TooLarge: UnreadableAnswer,
-                NoPermissionError: NotAllowed,
-            }
-            raise kinds.get(type(error), RegistryAway)(explain(error, self._url, seconds)) from error
+            raise _AWAY.get(type(error), RegistryAway)(explain(error, self._url, seconds)) from error
         return answers
 
 
@@ -202,12 +223,13 @@ class Keys:
         self.log = self.mesh[1]
         self.services = self.mesh[2]
         self.leases = f"mq:{{{mesh}:}}:lease"
-        """This key belongs to no service: lua/mesh/look.lua."""
-        self.wakes = f"mq:{{{mesh}}}:wakes"
-        """No function uses this key: registry.py."""
-        self.answers = f"mq:{{{mesh}:}}:answers"
-        self.permits = f"mq:{{{mesh}:}}:permits"
-        """Nor these two. Services may only read them."""
+        """A lease key of no service. lua/mesh/look.lua tests the user's rights on it."""
+        self.announced = {
+            Announced.WAKES: f"mq:{{{mesh}}}:wakes",
+            Announced.ANSWERS: f"mq:{{{mesh}:}}:answers",
+            Announced.PERMITS: f"mq:{{{mesh}:}}:permits",
+        }
+        """Streams that registry.py uses directly, without a function. Services may write only to the first."""
 
     def service(self, service: str) -> list[str]:
         names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")
@@ -224,5 +246,5 @@ class Keys:
 
 
 def said(keys: Keys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:
-    """The log has the changes of these instances up to that time; "" stands for the whole service."""
+    """The call that marks these instances' changes up to `until_ms` as logged; "" stands for the whole service."""
     return FunctionCall("service/said", keys.service(service), (until_ms, *instances))

@@ -1,18 +1,18 @@
 """`ports.Store` on Redis: the registry's server, with a connection of its own.
 
     meshq:<mesh>:once:{<called>}:<scope>     an idempotency key: `find` in lua/store/each.lua
-    meshq:<mesh>:once:{<called>}:<scope>:<digest>:left    what an attempt left for the next one with this key: free.lua
+    meshq:<mesh>:once:{<called>}:<scope>:<digest>:left    a note for the next attempt with this key: free.lua
     meshq:<mesh>:req:{<caller>}:<id>         a durable call: accepted.lua
     meshq:<mesh>:result:{<caller>}:<id>      its result
     meshq:<mesh>:claim:{<called>}:<id>       whether the call has started or was cancelled: start.lua
     meshq:<mesh>:claim:{<called>}:<id>:try   the last attempt while another follows: `<attempt> <status> <next time>`
     meshq:<mesh>:lead:{<name>}, meshq:<mesh>:offset:{<name>}
-    meshq:<mesh>:spent:{<service>}:<name>    an account: when it will be at 0
+    meshq:<mesh>:spent:{<service>}:<name>    an account: the time at which it reaches 0
     meshq:<mesh>:{room}:bytes, …:bytes:<service>, meshq:<mesh>:{room}:tombstones    how much is kept: room.lua
 
-In a cluster only keys with the same {...} are on one server. So room is taken first, and the content is written
-afterwards. If that fails half-way, the room stays taken until its time is over. Content is counted for up to ten
-minutes longer than it is kept (room.lua). So the limit holds, but some room may lie unused.
+In a cluster only keys with the same {...} are on one server. So room is reserved first, and the content is written
+afterwards. If the write fails, the room stays reserved until it expires. Content is counted for up to ten minutes
+longer than it is kept (room.lua). So the limit holds, but some room may lie unused.
 
 Everything expires by Redis's own clock."""
 
@@ -26,8 +26,8 @@ from meshq.core.idempotency import WINDOW, Keeping, Key, kept_answer, kept_resul
 from meshq.ports import LastTry, Once, OnceState, RequestRecord, StoreAway
 
 CALL_SECONDS = 1.0
-"""The longest time for one operation. `done` and `completed` may need two. If Redis is known to be away, they fail at
-once."""
+"""The timeout of one operation; `done` and `completed` may take twice as long. While Redis is known to be away,
+operations fail at once."""
 ROOM, BYTES = "room", "bytes"
 EVICTED = "Redis was full and deleted keys, so meshq cannot know whether this call was handled before: set the server's maxmemory-policy to noeviction"
 
@@ -45,7 +45,7 @@ class RedisStore:
         keeping: Keeping | None = None,
         seconds: float = CALL_SECONDS,
     ) -> None:
-        self._turns = RedisTurns(parse(url, password), "store", seconds, tls)
+        self._turns = RedisTurns(parse(url, password), seconds, tls)
         self._prefix = f"meshq:{mesh}"
         self._keeping = keeping or Keeping()
 
@@ -158,8 +158,8 @@ class RedisStore:
         return {name: ms / 1000 for name, ms in zip(seconds, spent, strict=True)}
 
     async def _take(self, room: list[tuple[str, int, float, int]], service: str) -> list[Any]:
-        """Try to take room for `service`. Each entry is (kind, amount, seconds, limit). Returns whether there was room
-        for each."""
+        """Try to reserve room for `service`. Each entry is (kind, amount, seconds, limit). Returns whether there was
+        room for each."""
         if not room:
             return []
         args = [arg for _, amount, keep, most in room for arg in (amount, _ms(keep), most)]
@@ -172,14 +172,14 @@ class RedisStore:
                 self._turns.tell("room", ROOM, self._room(of, service), (-amount, _ms(keep), most))
 
     def _room(self, of: str, service: str) -> list[str]:
-        """The counters for the whole mesh and for the service. Some kinds have no share for each service, and name the
-        first counter twice."""
+        """The counters for the whole mesh and for the service. Kinds without a per-service share get the mesh's counter
+        twice."""
         whole = f"{self._prefix}:{{{ROOM}}}:{of}"
         return [whole, f"{whole}:{service}" if of == BYTES else whole]
 
     def _once(self, key: Key) -> list[str]:
-        """The key for all calls in the scope, the key for this call's digest alone, and the key of the text that an attempt
-        left for the next one."""
+        """The key for all calls in the scope, the key for this call's digest alone, and the key of the note that an
+        attempt leaves for the next one."""
         name = f"{self._prefix}:once:{{{key.service}}}:{key.scope}"
         return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
 
@@ -187,7 +187,6 @@ class RedisStore:
         return f"{self._prefix}:claim:{{{called}}}:{ident}"
 
     def _request(self, caller: str, ident: str) -> list[str]:
-        """The keys of the call and of its result."""
         return [f"{self._prefix}:{of}:{{{caller}}}:{ident}" for of in ("req", "result")]
 
 

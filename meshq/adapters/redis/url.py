@@ -46,12 +46,12 @@ class RedisUrl:
     """The name by which the Sentinels know the master."""
     sentinel_user: str = ""
     sentinel_password: str = ""
-    """The login of the Sentinels themselves. If they ask for one and it is missing here, `user` and `password` are
+    """The login of the Sentinels themselves. If they require a login and none is given, `user` and `password` are
     tried."""
 
     @property
     def where(self) -> str:
-        """For messages, without the password."""
+        """The servers as error messages name them, without the password."""
         hosts = ", ".join(show_server(*host) for host in self.hosts)
         match self.kind:
             case RedisKind.SENTINEL:
@@ -69,8 +69,8 @@ def parse(url: str, password: Password | None = None) -> RedisUrl:
         redis+sentinel://[user:password@]host[:port],.../name[/db][?sentinel_user=...&sentinel_password=...]
         redis+cluster://[user:password@]host[:port],...
 
-    `password` replaces the one in the URL. The ValueError repeats no part of the text, which may hold a password
-    anywhere."""
+    `password` replaces the one in the URL. Raises ValueError, which quotes no part of the URL, because any part may
+    hold a password."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -148,7 +148,7 @@ def _db(path: list[str], kind: RedisKind) -> int:
 
 
 LOST = (exceptions.ConnectionError, exceptions.TimeoutError, exceptions.ClusterDownError, TimeoutError, OSError)
-"""No answer came, or none about the command. Any other RedisError is Redis's answer to one command."""
+"""Errors of the connection or the server. Any other RedisError is Redis's answer to one command."""
 FAILURES = (exceptions.RedisError, TimeoutError, OSError)
 RIGHTS = "`meshq policy apply` gives them to every service that its file names"
 
@@ -218,7 +218,7 @@ def _said(error: BaseException) -> str:
 
 
 def _root(error: BaseException) -> BaseException:
-    """The first cause. redis-py wraps errors of a connection in its own."""
+    """The root cause: redis-py wraps connection errors in its own."""
     for _ in range(5):
         inner = error.__cause__ or error.__context__
         if type(error) is not exceptions.ConnectionError or not isinstance(inner, OSError | exceptions.RedisError):

@@ -1,12 +1,12 @@
 """ports.Spool in an SQLite file, `spool.db`, on this pod's disk. The file has a folder of its own.
 
 Messages that are committed together are one row: one large row takes half the time of many small ones, because SQLite
-releases Python's lock and takes it again for every row. Each message has its length and a checksum before it. SQLite
-has no checksums, and a disk may return other bytes than were written.
+releases and retakes the GIL for every row. Each message is prefixed with its length and a checksum, because SQLite has
+no checksums and a disk may corrupt data.
 
-A row is deleted when all its messages are removed. Until then the table `rest` has the places of those that are left.
-Both are written within REMOVE_SECONDS. So after a crash the last removed messages come again, and may be sent twice.
-None is skipped.
+A row is deleted when all its messages are removed. Until then the table `rest` lists the positions of the remaining
+ones. Removals are written within REMOVE_SECONDS, so after a crash the most recently removed messages reappear and may
+be sent twice. None is skipped.
 
 A full disk accepts no deletions either. So when no message in the file is needed any more, the file itself is deleted,
 and a new one begins. That also frees the disk after a long backlog."""
@@ -37,10 +37,10 @@ log = logging.getLogger(__name__)
 ROW_BYTES = 2**20
 """A row ends with the message that reaches this size."""
 MAX_UNSYNCED = 64 * 2**20
-"""Bytes that wait for the disk."""
+"""Most bytes that may wait to be written."""
 REMOVE_SECONDS = 0.1
 PLACES = 2**20
-"""A message's number is its row's number times this, plus its place in the row."""
+"""A message's number is its row's number times this, plus its position in the row."""
 _HEAD = struct.Struct(">II")
 """Length and checksum."""
 _NONE = set[int]()
@@ -69,7 +69,7 @@ class DiskSpool:
         except BaseException:
             os.close(self._lock)
             raise
-        self._committer = Committer(self._file.path, SpoolChanges, self._file.write)
+        self._committer = Committer(self._file.path, SpoolChanges, self._file.write, self._on_fault)
         self.fault = ""
         self.lost = self._file.repaired
         self._closed = False
@@ -90,9 +90,9 @@ class DiskSpool:
         self._row: Iterator[SpoolRecord] = iter(())
         """The rest of the row that was read last."""
         self._left: dict[int, set[int]] = {}
-        """Row -> the places of its messages that are left, for all rows that were read."""
+        """Row -> the positions of its remaining messages, for all rows that were read."""
         self._touched = set[int]()
-        """Rows with removed messages that the file still has."""
+        """Rows whose removals are not written yet."""
 
     def append(self, publication: Publication, done: Callable[[Spooled], None]) -> None:
         if self._closed:
@@ -119,7 +119,7 @@ class DiskSpool:
             self._writing = True
             group = self._gathered.popleft()
             self._number += 1
-            with self._started() as changes:
+            with self._committer.start() as changes:
                 changes.added.append((self._number, len(group.done), b"".join(group.content)))
                 changes.waiting.append(OnCommit(partial(self._on_written, self._number, group), kept=False))
 
@@ -164,18 +164,16 @@ class DiskSpool:
         self._touched.add(row)
 
     def _note(self) -> None:
-        """Write the removals."""
         if not self.waiting:
-            self._stop_reading()  # an open file would keep its room on the disk even after its deletion
+            self._stop_reading()  # an open file keeps its disk space even after it is deleted
         if self._touched:
             rows, self._touched = self._touched, set()
             over = [row for row in rows if not self._left[row]]
-            with self._started() as changes:
+            with self._committer.start() as changes:
                 changes.left |= {row: self._left[row] and set(self._left[row]) for row in rows}
                 changes.waiting.append(OnCommit(partial(self._on_noted, over), kept=True))
 
     def _on_noted(self, over: list[int], _: bool) -> None:
-        """These rows are deleted."""
         for row in over:
             self._left.pop(row, None)
 
@@ -187,7 +185,7 @@ class DiskSpool:
                 self._reading = self._reading or connect(self._file.path)
                 row = next_row(self._reading, self._read)
             except sqlite3.Error as error:
-                log.error("%s cannot be read (%s); what is in it waits until it can", self._file.path, error)
+                log.error("%s cannot be read (%s); its messages wait until it can", self._file.path, error)
                 self._stop_reading()
                 return False
             if row is not None and row.number <= self._last:
@@ -200,12 +198,11 @@ class DiskSpool:
             self._lose(self._unread, "their rows cannot be read")
             self.waiting -= self._unread
             self._unread = 0
-            with self._started() as changes:
+            with self._committer.start() as changes:
                 changes.damaged = True
         return False
 
     def _begin(self, row: SpoolRow) -> None:
-        """Continue with this row."""
         self._read = row.number
         found = _split(row.content)
         if row.number not in self._left:
@@ -221,7 +218,7 @@ class DiskSpool:
         self._row = self._records(row.number, left, found)
 
     def _records(self, number: int, left: set[int], found: list[tuple[bytes, int]]) -> Iterator[SpoolRecord]:
-        """The messages that are left in a row."""
+        """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
         damaged, names = set[int](), list[str]()
         for place, (content, check) in enumerate(found):
             if place in left:
@@ -267,16 +264,11 @@ class DiskSpool:
         self._file.close()
         os.close(self._lock)
 
-    def _started(self) -> Committer[SpoolChanges]:
-        if not self._committer.started:
-            self._committer.start(asyncio.get_running_loop(), self._on_fault)
-        return self._committer
-
     def _on_fault(self, error: str) -> None:
         if error:
             self.fault = (
                 f"the spool in {self._directory} cannot be written ({error}): free some space there, and see that this process may "
-                "write there; messages that need it are refused until then, and it goes on by itself"
+                "write there; until then, messages that need the spool are refused; no restart is needed"
             )
             log.error("%s", self.fault)
         else:
@@ -301,18 +293,18 @@ SMALL = 64 * 1024
 
 
 def pack(publication: Publication) -> bytes:
-    """For one thread only."""
+    """Not thread-safe: the packer is shared."""
     # A new packer costs a third more, but the shared one would keep as much memory as the largest message took.
     packer = _packer if len(publication.body) <= SMALL else msgpack.Packer()
     try:
         packed: bytes = packer.pack(publication)
-    except UnicodeEncodeError:  # half a surrogate pair is no valid text; always allowing for it would be costly
+    except UnicodeEncodeError:  # a lone surrogate; always allowing for one would be slow
         packed = msgpack.packb(publication, unicode_errors="surrogatepass")
     return packed
 
 
 def unpack(content: bytes) -> Publication | None:
-    """None if the content is no message. Fields of a later version are left out."""
+    """None if the content is not a message. Fields added by a later version are ignored."""
     try:
         try:
             fields = msgpack.unpackb(content)

@@ -1,22 +1,25 @@
-"""The SQLite file of the spool. One thread writes it, and DiskSpool reads it over a connection of its own. A damaged file is copied as far as
-it can be read."""
+"""The SQLite file of the spool. One thread writes it, and DiskSpool reads it over a connection of its own. A damaged
+file is copied as far as it can be read."""
 
 import json
 import logging
 import os
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from meshq.adapters.lock import Unusable
-from meshq.adapters.sqlite import OnCommit
+from meshq.adapters.sqlite import OnCommit, prepared
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 MAX_GAP = 10_000
-"""After an unreadable row, so many further numbers are tried."""
+"""How many further row numbers are tried after an unreadable row."""
 
 _TABLES = """
 BEGIN;
@@ -42,10 +45,10 @@ class SpoolRow(NamedTuple):
     rest: int | None
     """The number of messages left; None if none was removed."""
     places: bytes | None
-    """One byte for each place: 1 if its message is left, else 0."""
+    """One byte for each position: 1 if its message remains, else 0."""
 
     def left(self, found: int) -> set[int]:
-        """The places of the messages that are left. `found` is the number of messages in `content`."""
+        """The positions of the remaining messages. `found` is the number of messages in `content`."""
         return {place for place in range(found) if self.places is None or self.places[place : place + 1] == b"\1"}
 
 
@@ -54,7 +57,7 @@ class SpoolChanges:
     added: list[tuple[int, int, bytes]] = field(default_factory=list)
     """Rows of `messages`."""
     left: dict[int, set[int]] = field(default_factory=dict)
-    """Row -> the places of the messages that are left; none: the row is finished."""
+    """Row -> the positions of its remaining messages; empty if the row is finished."""
     damaged: bool = False
     """Some rows cannot be read."""
     waiting: list[OnCommit] = field(default_factory=list)
@@ -74,11 +77,11 @@ class SpoolFile:
         self.path = path
         self._limit = limit
         self._log = min(limit // 32, 2**23)
-        """SQLite writes its log into the file when the log has so many bytes."""
+        """Bytes of WAL at which SQLite checkpoints."""
         self._page = 16384 if limit >= 2**24 else 4096
         """Bytes of a page. Large pages are quicker, but a small spool has no room for them."""
         self._used = 0
-        """Used bytes of the file, without the log."""
+        """Bytes in use in the file, without the WAL."""
         self._db: sqlite3.Connection | None = None
         self.repaired = 0
 
@@ -92,11 +95,11 @@ class SpoolFile:
         return found
 
     def has_room(self, size: int) -> bool:
-        """New messages take room twice: first in the log, then in the file."""
+        """New messages take space twice: first in the WAL, then in the file."""
         return self._used + 2 * (self._log + size) <= self._limit
 
     def look(self) -> tuple[int, int]:
-        """The number of messages that an earlier process left, and of the last row. Raises Unusable."""
+        """Returns how many messages an earlier process left, and the number of the last row. Raises Unusable."""
         if self.path.is_symlink():
             raise Unusable(
                 f"{self.path} is a link, which is not followed: put the file itself there, or move the link away"
@@ -104,13 +107,7 @@ class SpoolFile:
         if not self.path.exists():
             return 0, 0
         try:
-            try:
-                return self._count()
-            except ERRORS as error:
-                if not _is_damage(error):
-                    raise
-            self._repair()
-            return self._count()
+            return self._repairing(self._count)
         except (*ERRORS, OSError) as error:
             raise Unusable(
                 f"the spool in {self.path} cannot be read ({error}): repair the disk, or move the file away to start without it"
@@ -133,15 +130,9 @@ class SpoolFile:
         try:
             if changes.damaged:
                 self._repair()
-            try:
-                self._write(changes)
-            except ERRORS as error:
-                if not _is_damage(error):
-                    raise
-                self._repair()
-                self._write(changes)
+            self._repairing(partial(self._write, changes))
         except (*ERRORS, OSError):
-            self.close()  # if the disk was read-only, the open file stays so
+            self.close()  # a file opened on a read-only disk stays read-only until it is reopened
             raise
 
     def _write(self, changes: SpoolChanges) -> None:
@@ -164,7 +155,8 @@ class SpoolFile:
             self._db = None
 
     def _measure(self, db: sqlite3.Connection) -> None:
-        """Raises FileNotFoundError if somebody deleted the file. The next process would not find later messages."""
+        """Raises FileNotFoundError if the file was deleted, because the next process would not find messages written to
+        it."""
         self._used = os.stat(self.path).st_size
         if self._used > self._limit // 2:
             (free,), (page,) = (db.execute(f"PRAGMA {of}").fetchone() for of in ("freelist_count", "page_size"))
@@ -175,6 +167,16 @@ class SpoolFile:
         self._db.execute(f"PRAGMA wal_autocheckpoint = {max(self._log // self._page, 1)}")
         self._db.execute(f"PRAGMA journal_size_limit = {self._log}")
         return self._db
+
+    def _repairing(self, work: Callable[[], T]) -> T:
+        """If `work` finds the file damaged, repair the file and do the work again."""
+        try:
+            return work()
+        except ERRORS as error:
+            if not _is_damage(error):
+                raise
+        self._repair()
+        return work()
 
     def _repair(self) -> None:
         """Copy all readable messages of a damaged file into a new one, and keep the damaged file."""
@@ -193,40 +195,30 @@ class SpoolFile:
         self.repaired += 1
         log.error(
             "%s was damaged: the disk gives back other bytes than were written. %d messages in it could be read and are kept. The "
-            "damaged file is %s now: `sqlite3 %s .recover` may find more; delete it when you need it no more",
+            "damaged file is %s now: `sqlite3 %s .recover` may find more; delete it when you no longer need it",
             self.path, kept, aside, aside,
         )  # fmt: skip
 
 
 def _log_of(path: Path) -> Path:
-    """SQLite's log, which it writes first."""
+    """The path of SQLite's write-ahead log."""
     return path.with_name(path.name + "-wal")
 
 
 def connect(path: Path) -> sqlite3.Connection:
     """Open an existing file, for one thread at a time."""
-    # With unix-excl the log's index is in memory, so a full disk can be read.
+    # With unix-excl the WAL index is in memory, so the file can be read even on a full disk.
     options = "mode=rw&vfs=unix-excl"
     if not os.access(path.parent, os.W_OK) and not _log_of(path).exists():
-        options += "&immutable=1"  # otherwise SQLite would create a log before it reads
+        options += "&immutable=1"  # otherwise SQLite would create a WAL before it reads
     uri = f"{path.absolute().as_uri()}?{options}"
     return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
 
 
 def _made(path: Path, page: int) -> sqlite3.Connection:
-    """Open the file, and create it if necessary."""
     with suppress(FileExistsError):
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-    db = connect(path)
-    try:
-        db.execute(f"PRAGMA page_size = {page}")
-        db.execute("PRAGMA journal_mode = WAL")
-        db.execute("PRAGMA synchronous = FULL")
-        db.executescript(_TABLES)
-    except BaseException:
-        db.close()
-        raise
-    return db
+    return prepared(connect(path), _TABLES, f"page_size = {page}")
 
 
 def _needs(db: sqlite3.Connection, changes: SpoolChanges) -> bool:
@@ -254,13 +246,12 @@ def _write(db: sqlite3.Connection, changes: SpoolChanges) -> None:
 
 
 def _flags(places: set[int]) -> bytes:
-    """For each place, 1 if it is in `places`, else 0."""
     return bytes([place in places for place in range(max(places) + 1)])
 
 
 def next_row(db: sqlite3.Connection, after: int) -> SpoolRow | None:
-    """The first readable row after this number. Damage to a page costs only the rows in it, unless the page leads to
-    other pages."""
+    """The first readable row after this number. Damage to a page costs only the rows in it, unless it is an interior
+    page of the B-tree."""
     for number in range(after, after + MAX_GAP):
         try:
             found = db.execute(_NEXT, (number,)).fetchone()
@@ -268,7 +259,7 @@ def next_row(db: sqlite3.Connection, after: int) -> SpoolRow | None:
             if not _is_damage(error):
                 raise
             if error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_IOERR):
-                return None  # the file is no database any more, or has other tables
+                return None  # the file is no longer a database, or has other tables
         else:
             if found is None or found[0] > number:
                 return found and SpoolRow(*found)
@@ -295,7 +286,7 @@ ERRORS = (sqlite3.Error, UnicodeDecodeError)
 
 
 def _is_damage(error: Exception) -> bool:
-    """Whether the file is damaged, and not just the disk full or a right missing."""
+    """Whether the error means a damaged file, rather than a full disk or a missing permission."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
     return code == sqlite3.SQLITE_IOERR_READ or code & 0xFF not in _NO_DAMAGE
 

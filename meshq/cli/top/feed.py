@@ -1,4 +1,4 @@
-"""What `meshq top` knows of the mesh: the overview of the control API, and what its events changed."""
+"""The data of `meshq top`: the control API's overview, kept up to date by its events."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,28 +9,28 @@ from meshq.cli.reach import ControlApi, MeshAway, Reach, RequestFailed
 
 PATH = "/v1/overview"
 POINTS = 60
-"""Of a sparkline, at most."""
+"""The most values kept for a sparkline."""
 AGAIN = 2.0
-"""Seconds until the next question, where there are no events, and after a failure."""
+"""Seconds until the next request, when polling and after a failure."""
 
 
 class Record(dict[str, Any]):
-    """A field that the control API does not tell, because it is of another version, is unknown as one that is null."""
+    """A missing field reads as None, because a control API of another version may not send it."""
 
     def __missing__(self, name: str) -> None:
         return None
 
 
 Told = tuple[str, Any]
-"""The kind of an event and its JSON; `away` and a sentence while there are none."""
+"""An event's kind and JSON, or `away` and an error message while the mesh is unreachable."""
 
 
 class Overview:
     def __init__(self) -> None:
         self.known: dict[str, dict[str, Record]] = {}
-        """Kind -> name -> record, as the control API has them; also `instances`, which it tells only on request."""
+        """Kind -> name -> record, as in the overview; also `instances`, which the screen requests separately."""
         self.waiting: dict[str, deque[int | None]] = {}
-        """Topic -> its waiting messages at each look, the latest last."""
+        """Topic -> the number of waiting messages in each sample, oldest first."""
         self.away = ""
 
     def take(self, told: Told) -> None:
@@ -60,12 +60,12 @@ def records(found: Iterable[Any] | None) -> list[Record]:
 
 
 def _by_name(found: Mapping[str, Any]) -> dict[str, Record]:
-    """Without those that are gone."""
+    """Leaves out deleted (null) records."""
     return {name: Record(record) for name, record in found.items() if record is not None}
 
 
 def follow(way: Reach) -> Iterator[Told]:
-    """Endless."""
+    """Yields events for ever, and reconnects after a failure."""
     while True:
         try:
             if isinstance(way, ControlApi):

@@ -18,11 +18,11 @@ from textual.widgets import Footer, Input, Static
 
 from meshq.cli.asking import ask, request, segment
 from meshq.cli.reach import MeshAway, Reach, RequestFailed
+from meshq.cli.show import as_text
 from meshq.cli.tables import UNKNOWN, clean, note
 from meshq.cli.top import views
 from meshq.cli.top.feed import AGAIN, Overview, Record, Told, follow, records
 from meshq.cli.top.views import INSTANCES, PROBLEMS, QUEUES, SERVICES, TOPICS, VIEWS, Chosen, View
-from meshq.cli.writing import as_text
 from meshq.core.dead import LOST_TOPIC
 from meshq.core.http import HttpRequest
 from meshq.core.topology import LOST
@@ -37,7 +37,7 @@ class News(Message):
 
 
 class Rows(Widget):
-    """A table of which only the visible rows are drawn, however many there are."""
+    """A table that draws only its visible rows."""
 
     can_focus = True
 
@@ -46,14 +46,14 @@ class Rows(Widget):
         self.view: View = SERVICES
         self.found: list[Record] = []
         self.empty = ""
-        """What stands there if there are no rows."""
+        """Shown when there are no rows."""
         self.sort = 0
         self.at = 0
-        """The number of the chosen row."""
+        """The index of the selected row."""
         self._first = 0
 
     def show(self, view: View, found: list[Record], sort: int, empty: str) -> None:
-        """The chosen row stays chosen, wherever it is now."""
+        """The selection follows its row to the new position."""
         chosen = self.chosen if view is self.view else None
         self.view, self.found, self.sort, self.empty = view, found, sort, empty
         places = [number for number, row in enumerate(found) if chosen is not None and row["key"] == chosen["key"]]
@@ -151,7 +151,7 @@ class Top(App[None]):
 
     def on_mount(self) -> None:
         self.query_one(Rows).focus()
-        # Not one of the loop's threads: these are waited for at the end, and this one waits for the next event.
+        # Not in the loop's executor, whose threads are joined at exit: this thread blocks until the next event.
         threading.Thread(target=self._follow, daemon=True).start()
 
     def _follow(self) -> None:
@@ -165,7 +165,7 @@ class Top(App[None]):
 
     def _draw(self) -> None:
         if not self.query(Rows):
-            return  # it ends, and its widgets are gone before its last news
+            return  # the app is closing, and its widgets are gone already
         found = views.rows(self._view, self._overview, self._chosen)
         empty = views.why_empty(self._view, self._overview, self._chosen)
         self.query_one(Rows).show(self._view, found, self._chosen.sort, empty)
@@ -261,7 +261,7 @@ class Top(App[None]):
 
     @work(exclusive=True, group="instances")
     async def _look_at_instances(self) -> None:
-        """Again and again while they are on the screen. A large mesh is a large answer, which is given time."""
+        """Polls while instances are on the screen. It pauses longer after a slow answer, to spare a large mesh."""
         while self._view is INSTANCES:
             begun = time.monotonic()
             await self._ask_for_instances(self._chosen.only)
@@ -274,18 +274,14 @@ class Top(App[None]):
         except (MeshAway, RequestFailed) as error:
             self.notify(str(error), severity="error", markup=False)
             return
-        self._overview.known["instances"] = {
-            f"{row['service']}/{row['id']}": Record(
-                {**row, "key": f"{row['service']}/{row['id']}", "of": row["service"]}
-            )
-            for row in records(found)
-        }
+        named = {f"{row['service']}/{row['id']}": row for row in records(found)}
+        self._overview.known["instances"] = {key: Record(row, key=key, of=row["service"]) for key, row in named.items()}
         self._draw()
 
     # --- what changes the mesh ----------------------------------------------------------------------------------------------
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
-        """Keys that do nothing here are not shown."""
+        """Hides the keys that do nothing in this view."""
         return {
             "order": self._view is INSTANCES,
             "replay": self._view is TOPICS,

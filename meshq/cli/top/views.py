@@ -16,7 +16,7 @@ SPARK = 10
 
 class Column(NamedTuple):
     value: Callable[[Record], Any]
-    """By which rows are sorted."""
+    """The sort key."""
     show: Callable[[Any], object] = shown
     right: bool = True
 
@@ -24,23 +24,23 @@ class Column(NamedTuple):
 class View(NamedTuple):
     name: str
     rows: Callable[[Overview], Iterable[Record]]
-    """Each has a `key` that stays."""
+    """Each row has a stable `key`."""
     columns: Mapping[str, Column]
     empty: str
 
 
 class Chosen(NamedTuple):
-    """What somebody wants to see of a view."""
+    """How the user has filtered and sorted a view."""
 
     filter: str = ""
     sort: int = 0
-    """The number of a column."""
+    """The index of a column."""
     only: str = ""
     """The service or topic whose row was opened."""
 
 
 def rows(view: View, overview: Overview, chosen: Chosen) -> list[Record]:
-    """In order: texts upwards, figures downwards, the unknown last."""
+    """The filtered rows, sorted: text ascending, numbers descending, unknown values last."""
     found = [row for row in view.rows(overview) if chosen.only in ("", row.get("of"))]
     if words := chosen.filter.lower().split():
         found = [row for row in found if all(word in _text(view, row) for word in words)]
@@ -90,12 +90,12 @@ def _bad(value: int | None) -> Cell:
 
 
 def _marked(text: str, health: Health) -> Cell:
-    """So that it can be told without colours too."""
+    """Adds a symbol, so that the severity shows without colour too."""
     return Cell(f"{health.value} {text}", "red" if health is Health.BAD else "yellow")
 
 
 def spark(values: Sequence[int | None]) -> str:
-    """The last SPARK of them; a space is an unknown one."""
+    """A sparkline of the last SPARK values; an unknown value is a space."""
     last = list(values)[-SPARK:]
     most = max((value for value in last if value), default=0)
     bars = [" " if value is None else BARS[round(value / most * (len(BARS) - 1)) if most else 0] for value in last]
@@ -109,29 +109,24 @@ def _versions(overview: Overview) -> Iterable[Record]:
     for name, service in overview.of("services").items():
         for version in records(service["versions"]):
             rate, failed = version["rate"], version["failedRate"]
-            own = {
-                "key": f"{name} {version['version']}",
-                "of": name,
-                "failed": failed / rate if rate and failed is not None else None,
-                "waiting": overview.of("topics").get(version["topic"] or "", Record())["waiting"],
-            }
-            yield Record({**version, **own})
+            share = failed / rate if rate and failed is not None else None
+            waiting = overview.of("topics").get(version["topic"] or "", Record())["waiting"]
+            yield Record(version, key=f"{name} {version['version']}", of=name, failed=share, waiting=waiting)
 
 
 def _topics(overview: Overview) -> Iterable[Record]:
     for name, topic in overview.of("topics").items():
-        yield Record({**topic, "key": name, "of": name, "spark": spark(overview.waiting.get(name, ()))})
+        yield Record(topic, key=name, of=name, spark=spark(overview.waiting.get(name, ())))
 
 
 def _queues(overview: Overview) -> Iterable[Record]:
     for name, topic in overview.of("topics").items():
-        yield from (Record({**queue, "key": queue["queue"] or "", "of": name}) for queue in records(topic["queues"]))
+        yield from (Record(queue, key=queue["queue"] or "", of=name) for queue in records(topic["queues"]))
 
 
 def _problems(overview: Overview) -> Iterable[Record]:
     for name, problem in overview.of("problems").items():
-        own = {"key": name, "bad": problem["severity"] == "bad", "what": problem["what"] or name}
-        yield Record({**problem, **own})
+        yield Record(problem, key=name, bad=problem["severity"] == "bad", what=problem["what"] or name)
 
 
 def _age(stamp: str | None) -> float | None:
@@ -169,7 +164,7 @@ TOPICS = View(
         "WAITING": figure("waiting"),
         "LATELY": Column(lambda row: row["spark"], right=False),
         **_FLOW,
-        "USERS": figure("consumers"),
+        "CONSUMERS": figure("consumers"),
         "DEAD": figure("dead", _bad),
     },
     "no queues: no service has declared one yet",
@@ -177,7 +172,13 @@ TOPICS = View(
 QUEUES = View(
     "of a topic",
     _queues,
-    {"QUEUE": text("queue"), "KIND": text("kind"), "WAITING": figure("ready"), **_FLOW, "USERS": figure("consumers")},
+    {
+        "QUEUE": text("queue"),
+        "KIND": text("kind"),
+        "WAITING": figure("ready"),
+        **_FLOW,
+        "CONSUMERS": figure("consumers"),
+    },
     "it has no queues",
 )
 INSTANCES = View(
@@ -210,4 +211,4 @@ PROBLEMS = View(
     "nothing is wrong",
 )
 VIEWS = (SERVICES, TOPICS, INSTANCES, PROBLEMS)
-"""By the keys 1 to 4."""
+"""Selected with the keys 1 to 4."""

@@ -1,14 +1,14 @@
-"""The dashboard's files: HTML, CSS and JavaScript modules as they are in this folder, without a build step.
+"""The dashboard's files: HTML, CSS and JavaScript modules, served from this folder without a build step.
 
-They hold nothing of the mesh, so everybody may have them; what they show comes from the control API. The browser is
-told to load nothing from elsewhere, and to take no text for HTML (Trusted Types).
+They contain no data of the mesh, so they need no token; the data comes from the control API. The Content Security
+Policy forbids loading anything from elsewhere and turning strings into HTML (Trusted Types).
 """
 
 import hashlib
 from functools import cache
 from pathlib import Path
 
-from meshq.core.http import Headers, HttpRequest, HttpResponse, header, method_not_allowed, no_such_path
+from meshq.core.http import READS, Headers, HttpRequest, HttpResponse, header, method_not_allowed, no_such_path
 
 FOLDER = Path(__file__).parent
 PREFIX = "/dashboard/"
@@ -39,7 +39,7 @@ def answer(request: HttpRequest, path: str) -> HttpResponse:
     found = _files().get(START if path == "/" else path.removeprefix(PREFIX))
     if found is None:
         return no_such_path("the dashboard is at /")
-    if request.method not in (b"GET", b"HEAD"):
+    if request.method not in READS:
         return method_not_allowed(b"GET, HEAD", "read-only")
     if header(request.headers, b"if-none-match") == header(found.headers, b"etag"):
         return found._replace(status=304)

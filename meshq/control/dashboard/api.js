@@ -16,7 +16,7 @@ export function fields(more) {
   return { "Meshq-Api": "1", ...(token ? { "Meshq-Token": token } : {}), ...more };
 }
 
-// The answer's JSON and its fields. Asks for the token where the API wants one, and then again.
+// The answer's JSON and headers. If the API wants a token, asks the user for one and retries.
 export async function request(method, path, body, type = "application/json") {
   for (;;) {
     const sent = body === undefined ? {} : { body: type === "application/json" ? JSON.stringify(body) : body };
@@ -38,7 +38,7 @@ export const get = async (path) => (await request("GET", path)).body;
 
 let asking = null;
 
-// True once there is another token. Several who need it at the same time ask once.
+// Resolves to true once there is a new token. Concurrent callers share one dialog.
 export function askForToken(why) {
   asking ??= ask({
     title: "A token is needed",

@@ -13,7 +13,7 @@ const main = document.getElementById("main");
 const found = (id) => document.getElementById(id);
 
 let page = null; // {title, draw}: made anew when the address changes
-let told = new Set(); // problems that were read out
+let told = new Set(); // problems already announced to screen readers
 
 function open() {
   const [name = "", ...rest] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
@@ -48,7 +48,7 @@ function connection() {
   document.body.classList.toggle("old", Boolean(lost));
 }
 
-// New problems are read out once, on every page.
+// New problems are announced to screen readers once, on any page.
 function tell() {
   const problems = Object.entries(live.state.problems);
   const fresh = problems.filter(([name]) => !told.has(name)).map(([, { what }]) => what);
@@ -62,7 +62,7 @@ addEventListener("hashchange", () => {
   open();
   render();
   scrollTo(0, 0);
-  main.focus({ preventScroll: true }); // a reader begins with the new page
+  main.focus({ preventScroll: true }); // a screen reader starts at the new page
 });
 document.addEventListener("visibilitychange", render);
 document.addEventListener("keydown", (event) => {

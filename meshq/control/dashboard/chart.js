@@ -3,7 +3,7 @@ import { live } from "./live.js";
 import { h } from "./dom.js";
 import { rate, seconds } from "./words.js";
 
-const LEAST = 60000; // milliseconds that a chart shows at least
+const LEAST = 60000; // the shortest span of a chart, in milliseconds
 
 export const span = () => Math.max(LEAST, live.at - (live.times[0] ?? live.at));
 
@@ -22,7 +22,7 @@ function path(values, width, height, most) {
   return drawn;
 }
 
-// Without words: the figures beside it say the same.
+// No label: the figures beside it say the same.
 export function sparkline(topic, name = "waiting") {
   const values = live.history.get(topic)?.[name] ?? [];
   return h(
@@ -32,7 +32,7 @@ export function sparkline(topic, name = "waiting") {
   );
 }
 
-// Of one topic, or of all together: a value for each look at the mesh.
+// The values of one topic, or of all together: one for each sample.
 export function series(name, topics) {
   const all = topics.map((topic) => live.history.get(topic)?.[name] ?? []);
   return live.times.map((_, place) => {
@@ -41,7 +41,7 @@ export function series(name, topics) {
   });
 }
 
-// `series`: [[its words, its values], ...]
+// `series`: [[label, values], ...]
 export function chart(title, series, words = rate) {
   const all = series.flatMap(([, values]) => values).filter((value) => value !== null);
   const most = Math.max(1, ...all);

@@ -21,7 +21,7 @@ export const REASONS = {
   loop: "replayed too often",
 };
 
-// What an action on dead letters has come to, for `draw`; `render` shows it as it goes on.
+// The progress of an action on dead letters, for `draw`; `render` is called as it advances.
 export function actions(render) {
   let said = "";
   let stopping = null;

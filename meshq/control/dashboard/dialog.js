@@ -1,7 +1,7 @@
 // A question that must be answered before something is changed.
 import { h } from "./dom.js";
 
-// Resolves with the form's data, or with null where the reader does not want to.
+// Resolves with the form's data, or with null if the user cancels.
 export function ask({ title, text, fields = [], yes, danger = false }) {
   return new Promise((resolve) => {
     const form = h(

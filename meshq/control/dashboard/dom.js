@@ -1,10 +1,10 @@
-// Elements without HTML text, and a way to bring a part of the page up to date that keeps what its reader is doing: focus, selection,
-// scrolling, open details and half-written input stay, because an element that is still wanted is never replaced.
+// Builds elements without HTML strings, and updates parts of the page in place. An element that is still wanted is
+// never replaced, so focus, selection, scrolling, open details and half-written input survive.
 
 const SVG = "http://www.w3.org/2000/svg";
 const DRAWN = new Set(["svg", "g", "path", "circle", "line", "text", "title"]);
 const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle"];
-const OWN = new Set(["open"]); // attributes that the reader changes
+const OWN = new Set(["open"]); // attributes that the user changes
 
 // h("a.quiet", {href: "#/"}, "text", child, ...). Whatever is null or false is left out; text is always text.
 export function h(name, properties, ...children) {
@@ -36,7 +36,7 @@ function update(old, wanted) {
   }
   for (const { name, value } of wanted.attributes) {
     if (old.getAttribute(name) === value || OWN.has(name)) continue;
-    if (name === "style") old.style.cssText = wanted.style.cssText; // as an attribute the page's policy forbids it
+    if (name === "style") old.style.cssText = wanted.style.cssText; // the CSP forbids a style attribute
     else old.setAttribute(name, value);
   }
   for (const handler of HANDLERS) if (old[handler] !== wanted[handler]) old[handler] = wanted[handler];

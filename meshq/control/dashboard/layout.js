@@ -1,10 +1,10 @@
-// Where the services of the picture stand: callers left of whom they call, few lines crossing (Sugiyama's method: break circles, put
-// into columns, order each column, then align). Pure: cards and lines in, places out.
+// Places the services of the picture: callers left of their callees, with few crossing lines (Sugiyama's method: break
+// cycles, assign columns, order each column, then align). Pure: cards and lines in, places out.
 
 export const CARD = 224;
-const GAP = 128; // between columns, where the rates stand
+const GAP = 128; // between columns, where the rates are shown
 const APART = 18; // between cards of a column
-const LANE = 14; // what a line takes that passes by a column
+const LANE = 14; // the height of a line that passes through a column
 
 // `cards`: [{name, height}], `lines`: [[caller, called], ...]. Returns {width, height, places: name -> {x, y}, ways: [[{x, y}, ...]]}, where a
 // way has the points at which its line passes columns between its two ends.
@@ -22,7 +22,7 @@ export function arrange(cards, lines) {
   return { width: x(slots.length) - GAP, height: bottom, places, ways };
 }
 
-// Each line as it counts for the columns: one that closes a circle is turned round.
+// The lines as they count for the columns: a line that closes a cycle is reversed.
 function withoutCircles(names, lines) {
   const called = new Map(names.map((name) => [name, []]));
   const callers = new Map(names.map((name) => [name, 0]));
@@ -55,7 +55,7 @@ function columns(names, lines) {
       }
     }
   }
-  // Who is called by nobody stands next to the first that it calls.
+  // A service without callers goes next to its nearest callee.
   for (const name of names) {
     if (lines.some(([, to]) => to === name)) continue;
     const nearest = Math.min(...lines.filter(([from]) => from === name).map(([, to]) => place.get(to)));
@@ -110,7 +110,7 @@ function order(slots, links) {
           return [name, others.length ? mean(others.map((other) => rank.get(other))) : rank.get(name)];
         }),
       );
-      slot.sort((a, b) => wish.get(a.name) - wish.get(b.name) || 0); // two that are alone: Infinity - Infinity is no number
+      slot.sort((a, b) => wish.get(a.name) - wish.get(b.name) || 0); // both alone: the difference is NaN
     }
   }
 }
@@ -131,8 +131,8 @@ function align(slots, links) {
   return y;
 }
 
-// Each as near to its wish as the order and the others' heights allow: neighbours that would overlap become a block, which stands where
-// its members wish on the average.
+// Places each item as near to its wish as the order and the heights allow: neighbours that would overlap form a block,
+// placed at the average of their wishes.
 function stack(slot, wish, y) {
   const blocks = [];
   for (const each of slot) {

@@ -6,7 +6,7 @@ const AGAIN = 2000;
 const SILENT = 40000; // milliseconds without a byte after which the stream counts as lost
 
 export const live = {
-  at: 0, // of the last look at the mesh, by its own clock
+  at: 0, // the time of the last overview, in mesh time
   state: null, // {mesh, services, topics, calls, problems}: records by name
   times: [],
   history: new Map(), // topic -> {waiting, inRate, outRate}: a value for each of `times`
@@ -99,5 +99,5 @@ function remember(at) {
   }
 }
 
-// Orders v2's instances and the like, as lists.
+// The records of one kind, as [name, record] pairs.
 export const records = (kind) => Object.entries(live.state[kind]);

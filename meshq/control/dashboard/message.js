@@ -1,4 +1,4 @@
-// One message by its id: its way, and its dead letter if it has one.
+// One message by its id: its trace, and its dead letter if it has one.
 import { get } from "./api.js";
 import { REASONS, actions } from "./dead.js";
 import { h } from "./dom.js";
@@ -19,7 +19,7 @@ export function message(render, id) {
   read();
   get(`/v1/trace/${encodeURIComponent(id)}`)
     .then((found) => (way = found))
-    .catch(() => {}) // nobody remembers it, or nobody may ask
+    .catch(() => {}) // no sidecar remembers it, or the user may not ask
     .finally(render);
 
   const act = async (what, letter) => {
@@ -51,7 +51,7 @@ const theWay = (way, isDead) =>
   h(
     "section",
     { "aria-label": "Its way" },
-    !isDead && h("p", null, prose(`${way.state}: ${way.now}`)), // the dead letter stands below
+    !isDead && h("p", null, prose(`${way.state}: ${way.now}`)), // the dead letter is shown below
     h("dl", null, way.steps.map((step) => [h("dt", null, time(step.at)), h("dd", null, [step.by ?? step.topic, step.text, step.seconds && seconds(step.seconds)].filter(Boolean).join(" · "))])),
   );
 

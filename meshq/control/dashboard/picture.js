@@ -1,5 +1,5 @@
-// The mesh as a picture: a card for each service, a row in it for each of its queues, and a line from each caller to the queue that it
-// sends to. Before a row stand as many strokes as the number of messages that wait there has digits.
+// The mesh as a picture: a card for each service, a row in it for each of its queues, and a line from each caller to
+// the queue that it sends to. A row has one stroke for each digit in its number of waiting messages.
 //
 // The cards are a list of links, which also say in words who sends; the lines are for the eye only. On a narrow screen the lines go, and
 // the words show.
@@ -126,7 +126,7 @@ function senders(row, lines) {
 
 let last = { key: "", layout: null };
 
-// The same cards and lines stand where they stood.
+// The layout is reused while the cards and lines stay the same.
 function placed(cards, lines) {
   const key = JSON.stringify([cards.map(({ name, height }) => [name, height]), lines.map(({ id }) => id)]);
   if (last.key !== key) last = { key, layout: arrange(cards, lines.map((call) => [call.from, call.service])) };
@@ -145,7 +145,7 @@ function placed(cards, lines) {
   return { places, width, height, ways, labels: labels(ways) };
 }
 
-// In the middle of the last piece of each line, and none over another.
+// Each label sits in the middle of its line's last segment, and none overlap.
 function labels(ways) {
   const found = ways.map((points) => {
     const [a, b] = points.slice(-2);

@@ -1,4 +1,4 @@
-// The route policy of a service: changed as text, and stored only after one has seen what that changes.
+// The route policy of a service: edited as text, and stored only after the user has seen the changes.
 import { request } from "./api.js";
 import { h } from "./dom.js";
 import { share } from "./words.js";

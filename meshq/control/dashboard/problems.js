@@ -15,13 +15,13 @@ function problems() {
   return (sorted = { at: live.at, all, worst });
 }
 
-// The bad ones first, and then those that are there for longest.
+// Bad problems first, then the oldest.
 export const wrong = (test = () => true) => problems().all.filter(([, problem]) => test(problem));
 
-// The worst that is wrong with a service and its queues, or with one topic.
+// The worst severity of a service and its queues, or of one topic.
 export const health = (name) => problems().worst.get(name) ?? (blind() ? "unknown" : "good");
 
-// Nobody knows how the rest is while one of them is away.
+// While the broker or the registry is away, the state of the rest is unknown.
 const blind = () => ["broker", "registry"].some((name) => name in live.state.problems);
 
 const WORDS = { bad: "bad:", warning: "warning:", unknown: "not known:", good: "well:" };

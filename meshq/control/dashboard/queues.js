@@ -46,7 +46,7 @@ export function queues(render) {
   };
 }
 
-// Others, such as those of answers, matter while something is in them.
+// Other queues, such as those for answers, matter only while they hold messages.
 const ALWAYS = ["call", "work", "key", "event", "log"];
 const matters = ({ queues, waiting, dead }) => !queues.length || waiting || dead || queues.some(({ kind }) => ALWAYS.includes(kind));
 

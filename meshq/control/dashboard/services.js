@@ -83,7 +83,7 @@ function traffic(name) {
 
 const EVERY = 2000; // milliseconds between two questions while the page is open
 
-// `path`'s JSON, asked for again while somebody looks.
+// The JSON at `path`, polled while the page is open.
 function asked(render, path) {
   const found = { body: null, fault: "" };
   let at = -Infinity;
@@ -211,5 +211,5 @@ function decisions(render, name) {
   };
 }
 
-// The value for each look at the mesh, from the decisions that changed it.
+// The value at each sample time, from the decisions that changed it.
 const steps = (past, name) => live.times.map((at) => past.findLast((decided) => Date.parse(decided.at) <= at)?.[name] ?? null);

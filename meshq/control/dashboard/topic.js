@@ -20,9 +20,9 @@ const KINDS = {
   lost: "messages that found no queue",
   log: "log of an event, for replay",
 };
-const KEPT = new Set(["delay", "dead", "lost", "log"]); // nobody is to take these
+const KEPT = new Set(["delay", "dead", "lost", "log"]); // queues that are meant to have no consumer
 const MOST = 1000; // dead letters that are listed
-const AGAIN = 10000; // milliseconds between two looks at them: each takes them off their queue for a moment
+const AGAIN = 10000; // milliseconds between two reads: each takes the letters off their queue for a moment
 
 export function topic(render, name) {
   const letters = deadLetters(render, name);

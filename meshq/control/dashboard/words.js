@@ -1,4 +1,4 @@
-// Figures as people read them. What is not known is shown as that, never as 0.
+// Formats figures for people. An unknown figure is shown as unknown, never as 0.
 import { h } from "./dom.js";
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });

@@ -7,8 +7,8 @@ from meshq.control import bodies
 from meshq.control.dead.letters import DeadLetters
 from meshq.control.dead.views import LetterFilter, parse_since, too_short
 from meshq.core.call import address_of
-from meshq.core.errors import Code, refuse
-from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path, problem
+from meshq.core.errors import Code, refuse, refusing
+from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path, problem
 
 PREFIX = "/v1/dead"
 PATHS = "here are /v1/dead, /v1/dead/<topic>, /v1/dead/<topic>/<id>, /v1/dead/<topic>/replay and /v1/dead/<topic>/drop"
@@ -20,33 +20,22 @@ _OF_DROP = {"ids": list, "reason": str, "since": str, "limit": int, "all": bool,
 _OF_REPLAY = {**_OF_DROP, "to": str, "force": bool}
 
 
-def is_about_dead(path: str) -> bool:
-    return path == PREFIX or path.startswith(PREFIX + "/")
-
-
-async def answer(dead: DeadLetters, request: HttpRequest) -> HttpResponse:
-    now_ms = dead.now_ms
+async def answer(dead: DeadLetters, request: HttpRequest, now_ms: int) -> HttpResponse:
+    """`now_ms` is mesh time, the clock that dates the letters."""
     path, _, query_text = request.target.decode("latin-1").partition("?")
     query = parse_qs(query_text, keep_blank_values=True)
     parts = [unquote(part) for part in path.removeprefix(PREFIX).split("/")[1:]]
-    if not parts:
-        return _unless_reading(request) or await _list(dead, query, now_ms)
     if not all(parts) or len(parts) > 2:
         return no_such_path(PATHS)
-    if len(parts) == 1:
-        return _unless_reading(request) or await _list(dead, {**query, "topic": parts}, now_ms)
-    topic, what = parts
-    if what in ("replay", "drop"):
+    if len(parts) == 2 and (what := parts[1]) in ("replay", "drop"):
         if request.method != b"POST":
             return method_not_allowed(b"POST", f"send POST to {what} dead letters")
-        return await _change(dead, topic, what, request, now_ms)
-    return _unless_reading(request) or await _show(dead, topic, what, query)
-
-
-def _unless_reading(request: HttpRequest) -> HttpResponse | None:
-    if request.method in (b"GET", b"HEAD"):
-        return None
-    return method_not_allowed(b"GET, HEAD", "to change something, POST to .../replay or .../drop")
+        return await _change(dead, parts[0], what, request, now_ms)
+    if request.method not in READS:
+        return method_not_allowed(b"GET, HEAD", "to change something, POST to .../replay or .../drop")
+    if len(parts) == 2:
+        return await _show(dead, parts[0], parts[1], query)
+    return await _list(dead, {**query, "topic": parts} if parts else query, now_ms)
 
 
 async def _list(dead: DeadLetters, query: dict[str, list[str]], now_ms: int) -> HttpResponse:
@@ -119,10 +108,8 @@ def _wanted(said: dict[str, Any], now_ms: int) -> LetterFilter:
 
 
 def _since(text: str | None, now_ms: int) -> int | None:
-    try:
+    with refusing(Code.BAD_REQUEST, "since"):
         return None if text is None else parse_since(text, now_ms)
-    except ValueError as error:
-        raise refuse(Code.BAD_REQUEST, f"since: {error}") from error
 
 
 def _limit(text: str) -> int:

@@ -1,22 +1,23 @@
 """Reads, replays and drops dead letters.
 
-Reading never loses one: the letters are fetched and given back. One control API reads for one request after the other.
-Letters that another process has fetched are invisible here for that moment.
+Reading never loses a letter: letters are fetched and then requeued. A control API serves one such request at a time.
+Letters that another process has fetched are invisible here until it requeues them.
 
-Each topic has a queue for its dead letters. One more queue has the messages of all topics that found no queue."""
+Each topic has a queue for its dead letters. One more queue has the messages of all topics that found no queue.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
-from meshq.control.dead.peeking import PeekedLetters, read_delivery
-from meshq.control.dead.replay import How, Replays, outcome
-from meshq.control.dead.views import LetterFilter, full, row
-from meshq.control.errors import Unreachable
+from meshq.control.dead.replay import LetterReplay, outcome
+from meshq.control.dead.views import LetterFilter, full, of_topic, read_delivery, row
+from meshq.control.errors import Unreachable, not_ready
 from meshq.core import names, topology
 from meshq.core.dead import LOST_TOPIC, Letter
 from meshq.core.errors import Code, Problem, Refused, refuse
+from meshq.core.findings import some
 from meshq.core.instances import EMPTY, Snapshot
 from meshq.core.names import BadName
 from meshq.core.routing import Route, route
@@ -26,13 +27,16 @@ from meshq.messaging.handover import Told
 from meshq.ports import Broker, BrokerAway, Clock, Delivery, Publication, QueueStats
 
 LOOK_SECONDS = 30.0
-"""Seconds for a look, with the wait for earlier requests."""
+"""Timeout of a read, including the wait for earlier requests."""
 ENOUGH_SECONDS = 15.0
-"""Seconds after which no further queue is read. The messages of the others are only counted."""
+"""Seconds after which no further queue is read. The messages of the remaining queues are only counted."""
 QUEUES_AT_ONCE = 4
+MAX_HELD = 10_000
+"""The most messages fetched from one queue for one request. The broker's adapter limits their size to 64 MiB."""
 CHANGE_SECONDS = 150.0
-"""Seconds for a replay or a drop. A replay ends earlier by itself (replay.SECONDS)."""
+"""Timeout of a replay or a drop. A replay stops earlier by itself (replay.SECONDS)."""
 
+View = Callable[[Letter], dict[str, Any]]
 Change = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
 
 
@@ -57,10 +61,10 @@ class Queues(NamedTuple):
 
 
 class DeadLetters:
-    """`publish` is Handover's. `picture` returns the picture of the mesh (raises Unreachable), `listed` all queues
-    of the broker.
+    """`publish` is Handover.publish. `picture` returns the picture of the mesh (raises Unreachable), `listed` all
+    queues of the broker.
 
-    Every method may raise meshq.core.errors.Refused and Unreachable. A topic is one of a service or an event,
+    Every method may raise meshq.core.errors.Refused and Unreachable. `topic` is the topic of a service or an event,
     meshq.core.dead.LOST_TOPIC for messages that found no queue, or None for all.
     """
 
@@ -76,13 +80,8 @@ class DeadLetters:
         self._clock = clock
         self._picture = picture
         self._listed = listed
-        self._replays = Replays(broker, clock, publish, listed)
+        self._publish = publish
         self._turn = asyncio.Lock()
-
-    @property
-    def now_ms(self) -> int:
-        """Mesh time, which dates the letters."""
-        return self._clock.mesh_ms()
 
     async def rows(self, topic: str | None, wanted: LetterFilter) -> Listing:
         return await self._look(topic, wanted, row)
@@ -90,16 +89,16 @@ class DeadLetters:
     async def show(self, topic: str | None, wanted: LetterFilter, whole: bool) -> Listing:
         return await self._look(topic, wanted, lambda letter: full(letter, whole))
 
-    async def _look(self, topic: str | None, wanted: LetterFilter, view: Callable[[Letter], dict[str, Any]]) -> Listing:
+    async def _look(self, topic: str | None, wanted: LetterFilter, view: View) -> Listing:
         rows: list[dict[str, Any]] = []
         more = 0
         async with self._in_turn(LOOK_SECONDS):
             enough = self._clock.monotonic() + ENOUGH_SECONDS
             queues = await self._queues_of(topic)
             for start in range(0, len(queues.names), QUEUES_AT_ONCE):
-                some = queues.names[start : start + QUEUES_AT_ONCE]
+                group = queues.names[start : start + QUEUES_AT_ONCE]
                 left = wanted if self._clock.monotonic() < enough else wanted._replace(limit=0)
-                for listing in await _all_of(self._look_into(queue, topic, left, view) for queue in some):
+                for listing in await _all_of(self._look_into(queue, topic, left, view) for queue in group):
                     rows += listing.rows
                     more += listing.more
             if queues.unknown and not rows:
@@ -109,22 +108,45 @@ class DeadLetters:
         shown = rows[: wanted.limit]
         return Listing(shown, more + len(rows) - len(shown))
 
-    async def _look_into(
-        self, queue: str, topic: str | None, wanted: LetterFilter, view: Callable[[Letter], dict[str, Any]]
-    ) -> Listing:
-        async with PeekedLetters(self._broker, queue) as holding:
-            rows = [view(letter) for letter, _ in await holding.find(topic, wanted)]
-        return Listing(rows, holding.unseen)
+    async def _look_into(self, queue: str, topic: str | None, wanted: LetterFilter, view: View) -> Listing:
+        async with self._holding(queue, topic, wanted, view) as (listing, _):
+            return listing
+
+    @asynccontextmanager
+    async def _holding(
+        self, queue: str, topic: str | None, wanted: LetterFilter, view: View
+    ) -> AsyncIterator[tuple[Listing, list[Delivery]]]:
+        """The wanted letters of one queue, oldest first, and their deliveries. All are requeued in their place when the
+        block ends; to delete a letter, acknowledge its delivery inside the block. Raises BrokerAway."""
+        if wanted.limit == 0:
+            yield Listing([], sum(figures.ready or 0 for figures in await self._broker.stats([queue]))), []
+            return
+        most = min(wanted.limit or MAX_HELD, MAX_HELD) if wanted.everything else MAX_HELD
+        held = await self._broker.peek(queue, most)
+        try:
+            rows, deliveries, unread = [], [], held.behind + len(held.deliveries)
+            for delivery in held.deliveries:
+                unread -= 1
+                letter = read_delivery(delivery)
+                if of_topic(letter, topic) and wanted.takes(letter):
+                    rows.append(view(letter))
+                    deliveries.append(delivery)
+                    if len(rows) == wanted.limit:
+                        break
+            yield Listing(rows, unread), deliveries
+        finally:
+            with suppress(BrokerAway):  # the broker has requeued them already
+                await held.release()
 
     async def replay(
         self, topic: str | None, wanted: LetterFilter, to: Address | None, *, dry_run: bool = False, force: bool = False
     ) -> Changed:
         """Replay the wanted dead letters, to their own queues or to another address. `force` as in replay.py."""
-        how = How(None if to is None else await self._route(to), force, dry_run)
-        return await self._change(topic, wanted, lambda deliveries: self._replays.bring_back(deliveries, how))
+        found = None if to is None else await self._route(to)
+        replay = LetterReplay(self._broker, self._clock, self._publish, self._listed, found, force, dry_run)
+        return await self._change(topic, wanted, replay.bring_back)
 
     async def drop(self, topic: str | None, wanted: LetterFilter, *, dry_run: bool = False) -> Changed:
-
         async def drop(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
             return [_drop(delivery, dry_run) for delivery in deliveries]
 
@@ -139,16 +161,15 @@ class DeadLetters:
             for queue in queues.names:
                 left = wanted if wanted.limit is None else wanted._replace(limit=wanted.limit - len(letters))
                 try:
-                    async with PeekedLetters(self._broker, queue) as holding:
-                        found = [(letter.id, delivery) for letter, delivery in await holding.find(topic, left)]
-                        _check_ids(wanted, [letter["id"] for letter in letters] + [ident for ident, _ in found])
-                        letters += await change([delivery for _, delivery in found])
+                    async with self._holding(queue, topic, left, row) as (listing, deliveries):
+                        _check_ids(wanted, [letter["id"] for letter in (*letters, *listing.rows)])
+                        letters += await change(deliveries)
                 except BrokerAway as away:
                     if not letters:
                         raise
                     fault = str(away)
                     break
-                more += holding.unseen
+                more += listing.more
             if queues.unknown and not letters:
                 raise await self._no_such_topic(queues.unknown)
         return Changed(letters, more, wanted.missing(letter["id"] for letter in letters), fault)
@@ -156,7 +177,7 @@ class DeadLetters:
     async def _queues_of(self, topic: str | None) -> Queues:
         """`topic` None: all topics. Raises Refused for a malformed topic."""
         if topic is None:
-            # Those with messages, and those whose contents are unknown.
+            # Only queues that have messages, or whose length is unknown.
             filled = [each.queue for each in await self._broker.stats(await self._all()) if each.ready != 0]
             return Queues([*filled, topology.LOST])
         if topic == LOST_TOPIC:
@@ -172,10 +193,8 @@ class DeadLetters:
 
     async def _no_such_topic(self, topic: str) -> Refused:
         there = [name.topic for queue in await self._all() if (name := read_name(queue)) and name.topic]
-        known = ", ".join(there[:20]) + (f" and {len(there) - 20} more" if len(there) > 20 else "")
-        return refuse(
-            Code.UNKNOWN_SERVICE, f"there are no dead letters of {topic}; topics known: {known or 'none yet'}"
-        )
+        known = some(there, 20) or "none yet"
+        return refuse(Code.UNKNOWN_SERVICE, f"there are no dead letters of {topic}; topics known: {known}")
 
     async def _all(self) -> list[str]:
         queues = {figures.queue for figures in await self._listed() if _is_dead(figures.queue)}
@@ -192,7 +211,7 @@ class DeadLetters:
         try:
             picture = await self._picture()
         except Unreachable:
-            picture = EMPTY  # an address with a major version needs none
+            picture = EMPTY  # an address with a major version needs no picture
         found = route(to, picture)
         if isinstance(found, Problem):
             raise Refused(found)
@@ -200,9 +219,8 @@ class DeadLetters:
 
     @asynccontextmanager
     async def _in_turn(self, seconds: float) -> AsyncIterator[None]:
-        state = self._broker.state
-        if not state.consuming:
-            raise Unreachable(state.fault or "the connection to the broker is not ready: try again in a moment")
+        if not self._broker.state.consuming:
+            raise not_ready(self._broker.state)
         try:
             async with asyncio.timeout(seconds), self._turn:
                 yield
@@ -213,7 +231,7 @@ class DeadLetters:
 
 
 async def _all_of(looks: Iterable[Awaitable[Listing]]) -> list[Listing]:
-    """Waits for all, so that every letter is given back even if one look fails."""
+    """Waits for all reads, so that every letter is requeued even if one read fails."""
     found = await asyncio.gather(*looks, return_exceptions=True)
     for each in found:
         if isinstance(each, BaseException):
@@ -231,11 +249,10 @@ def _check_ids(wanted: LetterFilter, found: Iterable[str]) -> None:
 
 def _drop(delivery: Delivery, dry_run: bool) -> dict[str, Any]:
     letter = read_delivery(delivery)
-    if dry_run:
-        return outcome(letter, "dropped")
-    if not delivery.live:
-        return outcome(letter, "kept", "the connection to the broker was lost")
-    delivery.ack()
+    if not dry_run:
+        if not delivery.live:
+            return outcome(letter, "kept", "the connection to the broker was lost")
+        delivery.ack()
     return outcome(letter, "dropped")
 
 

@@ -8,11 +8,11 @@ and the time at which it was accepted, begins again with attempt 1, and counts i
 again and again is noticed.
 
 The publisher of a replay is not the sender of the message. Therefore a replay names the first sender, as far as the
-letter proves it. The service whose dead letter it was believes this if the broker proves that `meshq-control` published
-the replay (names.OPERATOR): for `Meshq-Caller` and for `allow` in the route policy the replay then counts as its first
-sender's. For every other receiver the name is only a claim. For the same reason a letter that names a queue of another
-topic stays dead unless the operator uses --force: otherwise its sender could have us publish a message that the broker
-forbids to it.
+letter proves it. The service that owned the dead letter believes this if the broker proves that `meshq-control`
+published the replay (names.OPERATOR); `Meshq-Caller` and `allow` in the route policy then use the first sender's name.
+For every other receiver the name is only a claim. For the same reason a letter that names a queue of another topic
+stays dead unless the operator uses --force: otherwise its sender could have us publish a message that the sender itself
+may not publish.
 """
 
 import asyncio
@@ -21,8 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-from meshq.control.dead.peeking import read_delivery
-from meshq.control.dead.views import row, when
+from meshq.control.dead.views import read_delivery, row, when
 from meshq.core import topology
 from meshq.core.dead import LOOP, MAX_REPLAYS, UNDECODABLE, Letter
 from meshq.core.errors import Problem
@@ -44,19 +43,19 @@ class Resend(NamedTuple):
     reply_to: str
     queue: str
     note: str
-    """A change in the message that its operator should know; "" if there is none."""
+    """A change to the message that the operator should know about; "" if there is none."""
 
 
 class Stays(NamedTuple):
-    """The letter stays dead. `reason` is one of meshq.core.dead, or ""."""
+    """The letter stays dead. `reason` is a reason from meshq.core.dead, or ""."""
 
     detail: str
     reason: str = ""
 
 
 def resend(letter: Letter, to: Route | None, now_ms: int, force: bool) -> Resend | Stays:
-    """`to`: another address; None: the letter's own queue. `force`: also replay letters that were replayed too often,
-    or that name a queue of another topic."""
+    """Decides how to replay a letter. `to` is another address, or None for the letter's own queue. `force` also replays
+    letters that were replayed too often, or that name a queue of another topic."""
     if letter.cut:
         return Stays(
             "it cannot be replayed: it was too large for the broker, which kept only its beginning. You can show it and drop it"
@@ -92,7 +91,8 @@ def _again(letter: Letter, requests: list[Request], to: Route | None, now_ms: in
 
 
 def _of_one_service(lies_in: str, queue: str) -> bool:
-    """Whether only the service to which the letter goes could have put it where it lies."""
+    """Whether `lies_in` is a dead-letter queue of the service that owns `queue`. Only that service could have put the
+    letter there."""
     before, after = read_name(lies_in), read_name(queue)
     if before is None or after is None or not before.topic or not after.topic:
         return False
@@ -181,17 +181,9 @@ def _answer_again(letter: Letter, answers: list[Response | Fault], force: bool) 
 
 
 AT_ONCE = 200
-"""Replays that wait for their confirms at the same time."""
+"""The most replays that await their confirms at a time."""
 SECONDS = 60.0
 """Seconds after which the remaining letters of a queue are not replayed."""
-
-
-class How(NamedTuple):
-    to: Route | None
-    """None: each goes back to its own queue."""
-    force: bool
-    """As in `resend`."""
-    dry_run: bool
 
 
 class _Plan(NamedTuple):
@@ -201,17 +193,21 @@ class _Plan(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Replays:
-    """`publish` is Handover's; `listed` gives every queue of the broker."""
+class LetterReplay:
+    """One request to replay letters. `publish` is Handover.publish; `listed` returns every queue of the broker."""
 
     broker: Broker
     clock: Clock
     publish: Callable[[Publication, Told], None]
     listed: Callable[[], Awaitable[list[QueueStats]]]
+    to: Route | None
+    """None: each goes back to its own queue."""
+    force: bool
+    dry_run: bool
 
-    async def bring_back(self, deliveries: Sequence[Delivery], how: How) -> list[dict[str, Any]]:
-        """Replays a few hundred at a time. If the broker takes no more, the rest is not tried. Returns the rows of
-        `outcome`."""
+    async def bring_back(self, deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
+        """Replays AT_ONCE letters at a time, and stops when the broker refuses one or SECONDS have passed. Returns an
+        `outcome` row for each letter."""
         until = self.clock.monotonic() + SECONDS
         letters: list[dict[str, Any]] = []
         stop = ""
@@ -220,8 +216,8 @@ class Replays:
             if stop:
                 letters += [outcome(read_delivery(delivery), "kept", f"not tried: {stop}") for delivery in group]
                 continue
-            plans = await self._plans(group, how)
-            fates = [self._publish(plan, how.dry_run) for plan in plans]
+            plans = await self._plans(group)
+            fates = [self._publish(plan) for plan in plans]
             for plan, told in zip(plans, fates, strict=True):
                 fate = None if told is None else await told
                 if isinstance(fate, Problem):
@@ -231,14 +227,14 @@ class Replays:
                 stop = f"{SECONDS:g} s have passed"
         return letters
 
-    async def _plans(self, deliveries: Sequence[Delivery], how: How) -> list[_Plan]:
+    async def _plans(self, deliveries: Sequence[Delivery]) -> list[_Plan]:
         now_ms = self.clock.mesh_ms()
         letters = [read_delivery(delivery) for delivery in deliveries]
         plans = [
-            _Plan(letter, delivery, resend(letter, how.to, now_ms, how.force))
+            _Plan(letter, delivery, resend(letter, self.to, now_ms, self.force))
             for letter, delivery in zip(letters, deliveries, strict=True)
         ]
-        # The broker also confirms a message that finds no queue after its delay. It would be a dead letter again.
+        # The broker confirms a delayed message even if its target queue is gone. It would become a dead letter again.
         asked = {p.what.queue for p in plans if isinstance(p.what, Resend) and p.what.exchange == topology.DELAY}
         gone = asked - await self._there(asked) if asked else asked
         return [
@@ -249,13 +245,14 @@ class Replays:
         ]
 
     async def _there(self, queues: set[str]) -> set[str]:
-        """The existing queues. The broker itself says nothing about the exclusive queues of other connections."""
+        """Those of `queues` that exist. `stats` misses the exclusive queues of other connections, so the listing is
+        read too."""
         return {figures.queue for figures in [*await self.broker.stats(sorted(queues)), *await self.listed()]}
 
-    def _publish(self, plan: _Plan, dry_run: bool) -> "asyncio.Future[Fate | Problem] | None":
-        """None if it is not published."""
+    def _publish(self, plan: _Plan) -> "asyncio.Future[Fate | Problem] | None":
+        """The future of the confirm; None if nothing is published."""
         what = plan.what
-        if dry_run or isinstance(what, Stays):
+        if self.dry_run or isinstance(what, Stays):
             return None
         told: asyncio.Future[Fate | Problem] = asyncio.get_running_loop().create_future()
         publication = Publication(what.exchange, what.key, what.body, plan.letter.id, what.kind, what.reply_to)
@@ -270,7 +267,7 @@ def outcome(letter: Letter, what: str, detail: str = "", queue: str | None = Non
 
 
 def _brought_back(plan: _Plan, fate: Fate | Problem | None) -> dict[str, Any]:
-    """Deletes the dead letter if the replay was confirmed. `fate` None: it was not published."""
+    """Deletes the dead letter if the replay was confirmed. `fate` is None if nothing was published."""
     letter, what = plan.letter, plan.what
     if isinstance(what, Stays):
         return outcome(letter, "kept", f"{what.detail} ({what.reason})" if what.reason else what.detail)

@@ -1,5 +1,5 @@
-"""Dead letters as the JSON of `meshq dead`, and the options that choose them. Keys are in camelCase. Unknown values are
-None, never 0 or an empty text."""
+"""Dead letters as they are read from the broker, the options that choose them, and their JSON in `meshq dead`. Keys are
+in camelCase. Unknown values are None, never 0 or an empty text."""
 
 import base64
 import re
@@ -7,19 +7,20 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from meshq.core.dead import LOST_TOPIC, Letter
+from meshq.core.dead import LOST_TOPIC, Letter, read
 from meshq.core.http import header
-from meshq.core.message import Fault, Message, Request, Response
+from meshq.core.message import DecodeError, Fault, Message, Request
 from meshq.core.topology import delayed_event_topic
 from meshq.core.units import parse_duration_ms
 from meshq.core.views import timestamp
+from meshq.ports import Delivery
 
 MOST_SHOWN = 64 * 1024
 """The most bytes of a body that are shown by default."""
 
 SHORT_ID = 12
 SHORTEST_ID = 4
-"""Fewer characters name no letter, so that a typing error drops none."""
+"""A shorter prefix matches no letter, so that a typing error cannot drop one."""
 _MADE_BY_US = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
 """The ids of durable calls end with a code (core/durable_ids.py)."""
 
@@ -27,15 +28,31 @@ _NOT_TEXT = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 """Control characters except tab and line ends: a terminal would obey them."""
 
 
+def read_delivery(delivery: Delivery) -> Letter:
+    try:
+        headers = delivery.properties().get("headers")
+    except DecodeError:  # the body says the same
+        headers = None
+    return read(
+        delivery.body,
+        delivery.queue,
+        delivery.content_type,
+        delivery.message_id,
+        delivery.user_id,
+        delivery.reply_to,
+        headers if isinstance(headers, dict) else {},
+    )
+
+
 class LetterFilter(NamedTuple):
-    """The wanted dead letters. Each field narrows the choice."""
+    """Selects dead letters. Each field narrows the selection."""
 
     ids: frozenset[str] = frozenset()
-    """Whole ids, or beginnings of ids made by meshq, of at least SHORTEST_ID characters."""
+    """Whole ids, or prefixes of ids made by meshq, of at least SHORTEST_ID characters."""
     reason: str = ""
     since_ms: int | None = None
     limit: int | None = None
-    """Only so many, the oldest first."""
+    """The most letters to select, oldest first."""
 
     @property
     def everything(self) -> bool:
@@ -62,12 +79,12 @@ class LetterFilter(NamedTuple):
 
 
 def short_id(ident: str) -> str:
-    """The first characters of an id made by meshq; other ids whole."""
+    """Shortens an id made by meshq; other ids stay whole."""
     return ident[:SHORT_ID] if _MADE_BY_US.fullmatch(ident) else ident
 
 
 def too_short(ids: Iterable[str]) -> str:
-    """A hint if some of these ids are too short to match; "" if there is none."""
+    """A hint if any of these ids is too short to match, else ""."""
     return f"; give at least {SHORTEST_ID} characters of an id" if any(len(i) < SHORTEST_ID for i in ids) else ""
 
 
@@ -76,12 +93,13 @@ def _names(ident: str) -> list[str]:
 
 
 def of_topic(letter: Letter, topic: str | None) -> bool:
-    """`topic` None and LOST_TOPIC stand for every topic."""
+    """None and LOST_TOPIC match every letter."""
     return topic is None or topic == LOST_TOPIC or letter.topic == topic
 
 
 def parse_since(text: str, now_ms: int) -> int:
-    """`2h` (that long ago) or `2026-11-01T10:00:00Z` (UTC without a zone) -> Unix milliseconds. Raises ValueError."""
+    """`2h` (that long ago) or `2026-11-01T10:00:00Z` (UTC if it has no zone) -> Unix milliseconds. Raises
+    ValueError."""
     try:
         return now_ms - parse_duration_ms(text)
     except ValueError:
@@ -162,15 +180,7 @@ def _payload(letter: Letter) -> bytes:
 
 
 def _content(record: Message) -> bytes:
-    match record:
-        case Request():
-            return record.body or b""
-        case Response():
-            return record.body
-        case Fault():
-            return record.detail.encode()
-        case _:
-            return record.body
+    return record.detail.encode() if isinstance(record, Fault) else record.body or b""
 
 
 def _body(content: bytes, whole: bool, cut: bool) -> dict[str, Any]:
@@ -196,5 +206,5 @@ def _text(data: bytes, cut: bool) -> str | None:
 
 
 def _text_or_none(data: bytes) -> str | None:
-    """For people: unreadable characters are replaced."""
+    """Decodes for display: invalid bytes are replaced."""
     return data.decode("utf-8", "replace") if data else None

@@ -1,1 +1,1 @@
-"""What goes on in the mesh, for people who watch it: `GET /v1/overview`, once or as a stream."""
+"""The live state of the mesh: `GET /v1/overview`, once or as a stream."""

@@ -1,7 +1,8 @@
-"""The overview of a running mesh, made every few seconds for all who watch together, and for nobody else: it begins
-with the first question and ends some minutes after the last one. Only the instances' reports are read all the time.
+"""The overview of a running mesh, rebuilt every few seconds and shared by all viewers. Rebuilding starts with the first
+request and stops some minutes after the last one. Only the instances' reports are read all the time.
 
-`overview` and `changes` have records by kind and name (state.py); in `changes` null means that a record is gone."""
+`overview` and `changes` have records by kind and name (state.py); in `changes` null means that a record is gone.
+"""
 
 import asyncio
 import logging
@@ -28,16 +29,16 @@ from meshq.tasks import Tasks
 log = logging.getLogger(__name__)
 PATH = "/v1/overview"
 KEEP = 600.0
-"""Seconds for which it goes on after the last question, and that the history has."""
+"""Seconds that rebuilding goes on after the last request; also the length of the history."""
 MOST_VIEWERS = 200
 FOR_OPERATORS = 20
-"""So many of them are kept for those who send the operators' token."""
+"""So many of MOST_VIEWERS are reserved for clients with the operators' token."""
 REPORTS_EVERY = 10.0
-"""Seconds between two looks at the reports while nobody watches."""
+"""Seconds between two reads of the reports while nobody watches."""
 ASKED_AT_ONCE = 20
-"""Services whose callers are read at one look; the others have their turn at the next."""
+"""The most services whose callers are read for one overview; the services take turns."""
 RECENT_MS = 3_600_000
-"""Who has not called for so long is no caller any more."""
+"""A service that has not called for so long no longer counts as a caller."""
 HISTORY = ("waiting", "inRate", "outRate")
 
 
@@ -48,7 +49,7 @@ def wants_stream(request: HttpRequest) -> bool:
 
 
 class LiveOverview:
-    """`about` tells more of the mesh; `every`: seconds between two looks."""
+    """`about` returns the mesh's name and meshq's version; `every` is the seconds between two overviews."""
 
     def __init__(self, mesh: ControlledMesh, about: Callable[[], dict[str, Any]], every: float) -> None:
         self._mesh = mesh
@@ -61,13 +62,13 @@ class LiveOverview:
         self._viewers: set[Viewer] = set()
         self._rates = Rates()
         self._callers: dict[str, set[str]] = {}
-        """Service -> `caller>topic` of those that call it."""
+        """Service -> `caller>topic` for each of its callers."""
         self._since: dict[str, int] = {}
-        """Problem -> since when it is there, mesh time."""
+        """Problem -> when it began, in mesh time."""
         self._at_ms = 0
         self._overview: Overview = {}
         self._encoded = b""
-        """The event with all of it, once somebody needs that."""
+        """The encoded `overview` event, built on demand."""
         self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(maxlen=round(KEEP / every))
 
     async def close(self) -> None:
@@ -81,12 +82,8 @@ class LiveOverview:
         while True:
             if not self._looking:
                 with suppress(Unreachable):
-                    await self._see_reports()
+                    self._rates.see(await self._mesh.reports())
             await asyncio.sleep(REPORTS_EVERY)
-
-    async def _see_reports(self) -> None:
-        """Raises Unreachable."""
-        self._rates.see(await self._mesh.reports())
 
     async def now(self) -> dict[str, Any]:
         await self._there()
@@ -100,7 +97,7 @@ class LiveOverview:
         if len(self._viewers) >= MOST_VIEWERS - FOR_OPERATORS and not access.is_operator(exchange.request):
             raise refuse(Code.DENIED, f"{watching}: send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
         viewer = Viewer(self._begin)
-        viewer.ended(self._end)
+        viewer.ended(lambda _: self._viewers.discard(viewer))
         if exchange.stream(_STREAM, viewer):
             self._viewers.add(viewer)
         else:
@@ -110,9 +107,6 @@ class LiveOverview:
         if self._overview:  # otherwise its stream ends
             self._encoded = self._encoded or b"retry: 2000\n" + event("overview", self._whole())
             viewer.write(self._encoded)
-
-    def _end(self, viewer: Any) -> None:
-        self._viewers.discard(viewer)
 
     def _whole(self) -> dict[str, Any]:
         series = {
@@ -152,7 +146,7 @@ class LiveOverview:
             self._looking = False
 
     def _forget(self) -> None:
-        """Nobody may take an old overview for the present one: who watches is told to ask again."""
+        """Disconnects the viewers, so that none mistakes an old overview for the present one."""
         self._overview, self._encoded = {}, b""
         for viewer in tuple(self._viewers):
             viewer.drain()
@@ -160,7 +154,7 @@ class LiveOverview:
     async def _made(self) -> Overview:
         mesh, rows, fault = self._mesh, [], ""
         try:
-            await self._see_reports()
+            self._rates.see(await self._mesh.reports())
         except Unreachable as away:
             fault = str(away)
         try:
@@ -185,7 +179,7 @@ class LiveOverview:
         return {**made, "problems": self._problems(made)}
 
     async def _ask_for_callers(self) -> None:
-        """Raises Unreachable. The dictionary's order is the order of turns."""
+        """Raises Unreachable. Services take turns in the order of `_callers`."""
         known = self._mesh.pictures.picture.services
         self._callers = {service: callers for service, callers in self._callers.items() if service in known}
         turn = [*(service for service in known if service not in self._callers), *self._callers][:ASKED_AT_ONCE]

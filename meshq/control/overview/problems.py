@@ -1,7 +1,7 @@
-"""What is wrong now, in words, with what to do about it. Decided from an overview alone.
+"""Derives the mesh's current problems from an overview, each with a description and a remedy.
 
-A problem has a name that stays while it lasts, so that one knows since when it is there. Some count only after a while:
-an instance that starts is no problem, and one that still starts after half a minute is.
+A problem keeps its name while it lasts, so that its start can be tracked. Some problems count only after a while: a
+starting instance is normal, but one that is still starting after half a minute is not.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,40 +9,40 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK, Overview
 from meshq.core.names import BadName, parse_topic
-from meshq.core.topology import subscription_of
+from meshq.core.topology import LOST, subscription_of
 from meshq.core.units import counted
 
 BAD, WARNING = "bad", "warning"
 """Bad: messages wait, fail or cannot be sent now."""
 
 OLD_SECONDS = 30.0
-"""A message that waits longer for a service with instances shows that these fall behind."""
+"""If a message waits longer than this despite consumers, the service is falling behind."""
 MUCH, SOME = 0.1, 0.01
-"""Parts of all messages that fail or come too late: bad, and worth a word."""
+"""The shares of failed or late messages that make a problem BAD, and a WARNING."""
 SLOWER = 5.0
-"""One version takes so many times as long as another one..."""
+"""A version is slow if it takes this many times as long as the fastest one..."""
 SLOW_SECONDS = 0.1
-"""...and at least so long."""
+"""...and at least this long."""
 
 
 class MeshProblem(NamedTuple):
     name: str
-    """The same while the problem lasts."""
+    """Stable while the problem lasts."""
     severity: str
     what: str
     detail: str
     todo: str
     """What to do. Commands stand in `backquotes`."""
     service: str | None = None
-    """Whose page shows more; without one, that of `topic`."""
+    """The service whose dashboard page has the details; if None, the page of `topic` has them."""
     topic: str | None = None
     after: float = 0.0
-    """Seconds that it must last before it counts."""
+    """Seconds that the problem must last before it counts."""
 
 
 def find(overview: Overview) -> list[MeshProblem]:
     found = [problem for source in (_servers, _topics, _services, _calls) for problem in source(overview)]
-    # That messages wait says more than that nobody is there to take any.
+    # "Messages wait and nothing takes them" says more than "no instance takes messages", so it replaces that problem.
     waited_for = {each.topic for each in found if each.name.startswith("nobody:")}
     return [each for each in found if not (each.name.startswith("idle:") and each.topic in waited_for)]
 
@@ -126,7 +126,7 @@ def _nobody(name: str, queue: Mapping[str, Any], overview: Overview) -> MeshProb
 
 
 def _faults(versions: Iterable[Mapping[str, Any]]) -> str:
-    """Why their instances are not ready, as the sidecars report it."""
+    """Why instances of these versions are not ready, as the sidecars report it."""
     found = dict.fromkeys(fault for version in versions for fault in version.get("faults", ()))
     return _sentence(f"Not ready: {'; '.join(found)}") if found else ""
 
@@ -142,11 +142,11 @@ _REMEDIES = {
     "starting": "Its app has not answered a health check yet, or waits for another service: look at the app's log.",
     "draining": "Its instances are ending: start a new one.",
 }
-"""By what an instance lacks; what counts most comes first."""
+"""Instance state -> remedy, the most important first."""
 
 
 def _dead(name: str, many: int) -> MeshProblem:
-    if name == "meshq.lost":
+    if name == LOST:
         return MeshProblem(
             f"dead:{name}",
             WARNING,
@@ -202,7 +202,8 @@ def _version(name: str, version: Mapping[str, Any]) -> Iterator[MeshProblem]:
 
 
 def _faulty(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """A gateway says so of its file and its ports. An app may too, by `PATCH /v1/self`."""
+    """Faults in instance metadata. A gateway reports those of its file and its ports; an app may report its own with
+    `PATCH /v1/self`."""
     if faults := service.get("faults"):
         what, detail = f"{name} reports a fault.", " ".join(map(_sentence, faults))
         yield MeshProblem(f"faulty:{name}", WARNING, what, detail, "Its log says more.", service=name, after=10.0)
@@ -222,7 +223,7 @@ def _silent(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
 
 
 def _slow(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """One version beside another."""
+    """Compares the slowest version with the fastest."""
     known = [version for version in service["versions"] if version["seconds"] and version["rate"]]
     if len(known) < 2:
         return
@@ -254,7 +255,7 @@ def _calls(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _share(some: float | None, whole: float | None) -> float:
-    """0 where it is not known: no reason to complain."""
+    """0 if a rate is unknown, so that no problem is reported."""
     return some / whole if some and whole else 0.0
 
 
@@ -272,7 +273,7 @@ def _sentence(fault: str) -> str:
 
 
 def _s(number: int) -> str:
-    """Of a verb."""
+    """The ending of a verb whose subject is `number` things."""
     return "s" if number == 1 else ""
 
 

@@ -1,7 +1,7 @@
-"""What sidecars report (core/reports.py), for operators: who calls which topic how often, what each version does with its
-messages, and why its instances are not ready.
+"""Aggregates the sidecars' reports (core/reports.py) for operators: who calls which topic how often, how each version
+handles its messages, and why its instances are not ready.
 
-A rate is taken over about the last half minute. One that is not known yet is None, never 0.
+Rates cover about the last half minute. An unknown rate is None, never 0.
 """
 
 from collections import defaultdict
@@ -15,11 +15,11 @@ from meshq.core.views import UNREADY
 
 HALF_MS = 15_000
 MOST_FAULTS = 3
-"""Of one version, and as many failures. Its instances mostly have the same one."""
+"""The most faults, and the most failures, shown for one version. Its instances usually share the same one."""
 
 
 class _Kept(NamedTuple):
-    """Three reports of one instance. `middle` takes the place of `first` once it is HALF_MS old."""
+    """Three reports of one instance. `middle` replaces `first` once it is HALF_MS old."""
 
     first: Reported
     middle: Reported
@@ -30,7 +30,7 @@ class _Kept(NamedTuple):
         return (self.last.at_ms - self.first.at_ms) / 1000
 
     def per_second(self, before: object, now: object, *counters: str) -> list[float | None]:
-        """None where there is one report only, or the process began anew in between."""
+        """The rate of each counter; None if there is only one report, or the process restarted in between."""
         grown = [getattr(now, counter) - getattr(before, counter) for counter in counters]
         known = self.seconds > 0 and min(grown) >= 0
         return [each / self.seconds if known else None for each in grown]
@@ -42,26 +42,26 @@ class Flow(NamedTuple):
     rate: float | None = None
     """Calls a second."""
     late_rate: float | None = None
-    """Of those that got no answer in time."""
+    """Calls a second that got no answer in time."""
     open: int = 0
     """Calls that wait for their answer now."""
 
 
 class Throughput(NamedTuple):
-    """What the apps of one version did with the messages of one topic."""
+    """How the apps of one version handled the messages of one topic."""
 
     rate: float | None = None
     """Messages a second."""
     failed_rate: float | None = None
-    """Of those that are tried again, are dead, could not be answered, or were answered with a status from 500 on."""
+    """Messages a second that were retried, died, could not be answered, or got a status of 500 or above."""
     busy: float | None = None
-    """Seconds of work in one second, all instances together."""
+    """Seconds of work per second, summed over all instances."""
     failures: frozenset[str] = frozenset()
-    """What the last of those got at each instance where some failed lately (reports.Work)."""
+    """The last failure of each instance that had failures recently (reports.Work)."""
 
     @property
     def seconds(self) -> float | None:
-        """What one message takes."""
+        """The mean time per message."""
         return self.busy / self.rate if self.busy is not None and self.rate else None
 
 
@@ -95,7 +95,7 @@ class Rates:
             kept = self._kept.get((instance.service, instance.id))
             if kept is None:
                 continue
-            # An instance reports a topic only once it had a message of it.
+            # An instance reports a topic only after its first message of that topic.
             served = {names.topic(instance.service, major): Work() for major in instance.majors}
             version = str(instance.version)
             for name, now in {**served, **kept.last.report.work}.items():
@@ -113,7 +113,7 @@ class Rates:
         return found
 
     def faults(self, service: ServiceRecord) -> Mapping[str, list[str]]:
-        """Version -> why instances of it are not ready."""
+        """Version -> why its instances are not ready."""
         found: defaultdict[str, set[str]] = defaultdict(set)
         for instance in service.instances:
             kept = self._kept.get((instance.service, instance.id)) if instance.state in UNREADY else None

@@ -23,7 +23,7 @@ _WAITING = (*WORK, "results", "log")
 def overview(
     mesh: dict[str, Any], picture: Snapshot, rows: Iterable[dict[str, Any]], rates: Rates, callers: Iterable[str]
 ) -> Overview:
-    """Without problems. `rows`: JSON of `meshq queues`; `callers`: `caller>topic` of all who are known to send there."""
+    """The overview without `problems`. `rows`: the JSON of `meshq queues`; `callers`: every known `caller>topic`."""
     throughputs = rates.throughputs(picture)
     return {
         "mesh": {"mesh": mesh},
@@ -37,7 +37,7 @@ def overview(
 
 
 def changes(before: Overview, after: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:
-    """The records that are others now; None for those that are gone."""
+    """The records that are new or changed; None for those that are gone."""
     found: dict[str, dict[str, dict[str, Any] | None]] = {}
     for kind, records in after.items():
         known = before.get(kind, {})
@@ -74,7 +74,7 @@ def _service(
 
 
 def topics(picture: Snapshot, rows: Iterable[dict[str, Any]]) -> Records:
-    """By topic; a queue that belongs to none is there under its own name."""
+    """Keyed by topic; a queue without a topic is keyed by its own name."""
     of: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     for service in picture.services.values():
         for major in service.majors:
@@ -107,26 +107,26 @@ _OF_QUEUE = ("queue", "kind", "ready", "inFlight", "consumers", "oldestAgeSecond
 
 
 def _all_of(rows: Sequence[dict[str, Any]], figure: str) -> int | None:
-    """Their sum; not known where one of them is not."""
+    """The sum of `figure`; None if there are no rows, or any row lacks it."""
     figures = [row[figure] for row in rows]
     return None if not figures or None in figures else sum(figures)
 
 
 def _dead(rows: Sequence[dict[str, Any]]) -> int | None:
-    """Those in flight are being read by an operator."""
+    """Includes letters in flight, which an operator is reading."""
     dead = [row for row in rows if row["kind"] in ("dead", "lost")]
     there = _all_of(dead, "ready")
     return None if there is None else there + sum(row["inFlight"] or 0 for row in dead)
 
 
 def _known_of(rows: Sequence[dict[str, Any]], figure: str) -> float | None:
-    """A broker has no rate for a queue that was never used."""
+    """The sum of the known figures: the broker has no rate for a queue that was never used."""
     figures = [row[figure] for row in rows if row[figure] is not None]
     return round(sum(figures), 3) if figures else None
 
 
 def calls(flows: Mapping[tuple[str, str], Flow], callers: Iterable[str]) -> Records:
-    """By `caller>topic`. Of a caller that sends durable calls only there is no rate."""
+    """Keyed by `caller>topic`. A caller that sends only durable calls has no rate."""
     found = {f"{caller}>{topic}": flow for (caller, topic), flow in flows.items()}
     return {name: _call(name, found.get(name, Flow())) for name in sorted({*found, *callers})}
 

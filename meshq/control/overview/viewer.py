@@ -1,8 +1,8 @@
 """One client that watches the mesh: server-sent events (HTML standard, section 9.2) over a connection that the HTTP
 server handed over.
 
-A client that reads slowly misses changes, and gets the whole state again once it has read. All clients share the bytes of
-an event, so many that read nothing take little more memory than one.
+A client that reads slowly misses changes, and gets the whole state again once it has caught up. All clients share the
+bytes of an event, so that many stalled clients take little more memory than one.
 """
 
 import asyncio
@@ -13,18 +13,18 @@ from typing import Any, cast
 from meshq.ports import Successor
 
 SILENCE = 15.0
-"""After so many seconds without a change something is sent, so that proxies keep the connection."""
+"""Seconds of silence after which a comment is sent, so that proxies keep the connection open."""
 STALLED = 60.0
-"""Seconds in which the client may read nothing."""
+"""Seconds that a client may read nothing before it is disconnected."""
 
 
 def event(kind: str, data: Any) -> bytes:
-    """JSON has no line ends of its own, so it is one line."""
+    """The data fits one `data:` line, because JSON escapes newlines."""
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), json.dumps(data, ensure_ascii=False).encode())
 
 
 class Viewer(asyncio.Protocol):
-    """`begin` writes the whole state to it: first, and after missed changes."""
+    """`begin` writes the whole state to the viewer: at the start, and after missed changes."""
 
     def __init__(self, begin: Callable[["Viewer"], None]) -> None:
         self._begin = begin
@@ -49,7 +49,7 @@ class Viewer(asyncio.Protocol):
         self._begin(self)
 
     def data_received(self, data: bytes) -> None:
-        """The client has nothing more to say."""
+        """Input from the client is ignored."""
 
     def pause_writing(self) -> None:
         self._full_since = asyncio.get_running_loop().time()

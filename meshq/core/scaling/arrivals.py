@@ -12,30 +12,30 @@ from meshq.core.scaling.memory import REMEMBERED, Arrivals
 from meshq.core.scaling.values import Sample
 
 SMOOTHED = 60.0
-"""Seconds over which a rate is smoothed..."""
+"""Seconds over which a rate is smoothed."""
 SMOOTHED_MESSAGES = 20.0
-"""...or the time of this many messages, if that is longer: slow rates need a longer look."""
+"""A slow rate is smoothed for longer: over the time in which this many messages arrive."""
 WINDOW = 10.0
 WINDOW_MESSAGES = 8.0
-"""The same for the recent window that is compared with the smoothed rate."""
+"""Like SMOOTHED and SMOOTHED_MESSAGES, for the recent window that is compared with the smoothed rate."""
 WINDOW_OF_WAIT = 0.5
 SURPRISE = 3.0
-"""With a difference of so many standard deviations of a Poisson process the smoothed rate is wrong."""
+"""The smoothed rate is wrong if the recent one differs by this many standard deviations of a Poisson process."""
 KNOWN = 1.2
-"""A burst is known if an earlier one was at least this large."""
+"""A burst is known if it is at most this many times as large as an earlier one."""
 LONG_WAIT = 2.0
-"""With a wait of this many leads, replicas that are ordered at a burst come in time."""
+"""If the allowed wait is at least this many leads, replicas ordered at a burst arrive in time."""
 MAY_STAND = 0.5
-"""The part of the wait that a burst may spend in the queue. The rest is left for chance."""
+"""The fraction of the wait that a burst may spend in the queue. The rest is a margin for chance."""
 TREND = 120.0
 """Two spans of this many seconds show whether a rate grows."""
 MOST_AHEAD = 1.5
-"""A growing rate is extrapolated to at most this times itself."""
+"""A growing rate is extrapolated by at most this factor."""
 
 
 def counted(arrivals: Arrivals, sample: Sample) -> Arrivals:
-    """Add a sample with known counts. Without `done`, the next sample covers both intervals. If the counter began
-    anew, or the queues are others, the expected arrivals are assumed."""
+    """Add a sample with known counts. Without `done`, the next sample covers both intervals. If the counter was reset,
+    or the set of queues changed, the expected arrivals are assumed."""
     if sample.done is None:
         return arrivals
     now = sample.at if sample.counted_at is None else sample.counted_at
@@ -85,10 +85,10 @@ def total_at(arrivals: Arrivals, time: float) -> float:
 def expected_rate(arrivals: Arrivals, ahead: float, wait: float) -> float | None:
     """Messages a second in `ahead` seconds; None before two samples.
 
-    The smoothed rate, or where it grows what it grows to, unless the last seconds contradict it by more than chance
-    (SURPRISE): then theirs, and, of a growing one, on along its slope. What comes and goes within a part of the `wait`
-    that messages have is no rate: it may stand in the queue. That holds for all of it where the wait is long enough for
-    replicas that come late, and for bursts no larger than earlier ones, which are known to end."""
+    This is the smoothed rate, extrapolated if it grows. If the recent window differs from it by more than chance
+    (SURPRISE), the recent rate is used, and a steep rise is extrapolated along its slope. A burst that ends within a
+    fraction of the allowed `wait` may stand in the queue, so it is discounted. So is every rise if the wait is long
+    enough for late replicas, and a burst no larger than earlier ones, which are known to end."""
     slow = arrivals.slow
     if slow is None or len(arrivals.times) < 2:
         return None
@@ -149,7 +149,7 @@ def _surprise(rate: float, expected: float, seconds: float) -> float:
 
 
 def oldest_age(arrivals: Arrivals, waiting: int, now: float) -> float | None:
-    """For how many seconds the oldest message has waited. None: it arrived before all that is remembered."""
+    """For how many seconds the oldest message has waited. None: it is older than the history."""
     if waiting <= 0:
         return 0.0
     if not arrivals.times:
@@ -157,7 +157,7 @@ def oldest_age(arrivals: Arrivals, waiting: int, now: float) -> float | None:
     wanted = arrivals.totals[-1] - waiting
     if wanted < arrivals.totals[0]:
         return None
-    # The first moment with more arrivals than those: the head of the queue came next.
+    # The head of the queue arrived when the total first exceeded `wanted`.
     right = bisect_right(arrivals.totals, wanted)
     if right >= len(arrivals.totals):
         return max(0.0, now - arrivals.times[-1])

@@ -1,93 +1,77 @@
-"""The increase of counters between two looks, even if counters appear, disappear or begin anew. If a look finds no
-figure, nothing is lost: the next figure includes the increase."""
+"""The increase of counters between two readings, even if counters appear, disappear or reset. A missed reading loses
+nothing: the next one includes its increase."""
 
-from collections import defaultdict
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from meshq.core.scaling.values import STALE_AFTER
 
 FORGET_AFTER = 900.0
-"""After so many seconds, a counter that comes back counts as new."""
+"""After this many seconds, a counter that comes back counts as new."""
 
 
 class Increase(NamedTuple):
-    """The increase up to a look."""
+    """The increase between two readings."""
 
     amount: float
-    since: float
-    """The time of the look before."""
     whole: bool
-    """False: the increase may be larger, because a counter began anew, disappeared or came back."""
+    """False: the increase may be larger, because a counter was reset, disappeared or came back."""
 
 
-class Counter:
-    def __init__(self) -> None:
-        self._at: float | None = None
-        self._value = 0.0
-        self._top: float | None = None
-        """The value before a fall. If the counter returns to it, the fall was probably a partial answer, and the
-        rise was counted before."""
+@dataclass(slots=True)
+class _Counter:
+    at: float
+    """The time of the last reading with this counter."""
+    value: float = 0.0
+    top: float | None = None
+    """The value before a fall. If the counter returns to it, the fall was probably a partial answer, and the rise was
+    counted before."""
 
-    def read(self, at: float, value: float | None) -> Increase | None:
-        """The increase since the last look. `at` grows; `value` None is unknown. Returns None without a value, and
-        for the first one."""
-        if value is None:
-            return None
-        before, since = self._value, self._at
-        self._value, self._at = value, at
-        if since is None:
-            return None
+    def read(self, at: float, value: float) -> float | None:
+        """The increase since the last value; None if the counter fell or returned to its top."""
+        before, self.value, self.at = self.value, value, at
         if value < before:
-            self._top = before if self._top is None else max(self._top, before)
-            return Increase(0.0, since, whole=False)
-        if self._top is not None and value >= self._top:
-            self._top = None
-            return Increase(0.0, since, whole=False)
-        return Increase(value - before, since, whole=True)
+            self.top = max(self.top or 0.0, before)
+            return None
+        if self.top is not None and value >= self.top:
+            self.top = None
+            return None
+        return value - before
 
 
 class Counters:
     """Counters of one thing at several places: nodes, channels, instances. A counter that was missing at the last
-    look has counted from 0 since then."""
+    reading has counted from 0 since then."""
 
     def __init__(self) -> None:
         self._at: float | None = None
-        self._counters: dict[str, Counter] = defaultdict(Counter)
-        self._seen: dict[str, float] = {}
-        """Name -> the last look with this counter."""
+        self._counters: dict[str, _Counter] = {}
 
     def read(self, at: float, values: Mapping[str, float] | None) -> Increase | None:
-        """`values` has all counters by name; None: unknown. Returns None then, and for the first look."""
+        """`at` grows. `values` has all counters by name; None: unknown. Returns None then, and for the first
+        reading."""
         if values is None:
             return None
         since, self._at = self._at, at
-        whole = all(name in values for name, seen in self._seen.items() if seen == since)
-        amount = 0.0
-        for name, value in values.items():
-            added = self._counters[name].read(at, value)
-            self._seen[name] = at
-            if added is None:
-                amount += value
-            else:
-                amount += added.amount
-                whole = whole and added.whole and added.since == since
-        for name in [name for name, seen in self._seen.items() if at - seen > FORGET_AFTER]:
-            del self._seen[name], self._counters[name]
-        return None if since is None else Increase(amount, since, whole)
+        # A counter that was at the last reading must be at this one, and one that was missing must not be back.
+        whole = all((name in values) == (counter.at == since) for name, counter in self._counters.items())
+        added = [self._counters.setdefault(name, _Counter(at)).read(at, value) for name, value in values.items()]
+        self._counters = {name: each for name, each in self._counters.items() if at - each.at <= FORGET_AFTER}
+        return None if since is None else Increase(sum(filter(None, added)), whole and None not in added)
 
 
 FORGOTTEN = 200
-"""After so many looks a missing part is forgotten."""
+"""A missing part is forgotten after this many readings."""
 
 
 class Sum:
-    """The sum of all increases. A new part counts from 0, and so do all at the first look."""
+    """The sum of all increases. A new part counts from 0, and so do all parts at the first reading."""
 
     def __init__(self) -> None:
         self.total = 0.0
         self._seen: dict[str, tuple[float, int]] = {}
-        """Part -> its last value and the number of that look."""
+        """Part -> its last value and the number of that reading."""
         self._looks = 0
 
     @property
@@ -95,7 +79,7 @@ class Sum:
         return self._looks > 0
 
     def add(self, parts: Mapping[str, float]) -> None:
-        """The present counters. One that fell has begun anew."""
+        """Add the current values. A counter that fell has been reset."""
         self._looks += 1
         for name, value in parts.items():
             before, _ = self._seen.get(name, (0.0, 0))
@@ -115,18 +99,19 @@ class Left:
         self._total = 0.0
         self._handled: float | None = None
         self._told_at: float | None = None
-        """The time of the broker's last count, or of the first question."""
+        """The time of the broker's last count, or of the first reading."""
         self._by_instances = False
 
     def read(self, at: float, told: Mapping[str, float] | None, handled: float | None) -> float | None:
-        """`told` is the broker's count by queue, `handled` that of all instances. None: unknown, or too low."""
+        """`told` is the broker's count by queue, `handled` the count of all instances. Returns the total; None if it is
+        unknown or may be too low."""
         added = self._queues.read(at, told)
         before = self._handled
         self._handled = before if handled is None else handled
         if told is None:
             return self._read_instances(at, before, handled)
         self._told_at = at
-        if self._by_instances:  # what the broker says of that time was counted
+        if self._by_instances:  # the instances have already counted this interval
             self._by_instances = False
             return None
         if added is not None:
@@ -150,9 +135,9 @@ class Spread:
         self._done: Mapping[str, float] = {}
 
     def read(self, there: int, done: Mapping[str, float] | None, single: Mapping[str, int]) -> tuple[int, float]:
-        """`there`: all messages; `single`: messages in each queue that serves one replica at a time; `done`:
-        counters of departures by queue. Returns how many such queues had messages since the last look, and the part
-        of all messages in other queues."""
+        """`there`: all messages; `single`: messages in each queue that serves one replica at a time; `done`: counters
+        of departures by queue. Returns how many such queues had messages since the last reading, and the fraction of
+        all messages in other queues."""
         before, self._done = self._done, done or {}
         moved = {queue: max(0.0, count - before.get(queue, count)) for queue, count in self._done.items()}
         everything = there + sum(moved.values())

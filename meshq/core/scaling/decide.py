@@ -18,35 +18,36 @@ from meshq.core.scaling.values import DEFAULT_LEAD, EVERY, STALE_AFTER, Decision
 STABILIZATION = 300.0
 """Seconds (or twice the lead, if that is more) for which a need is remembered."""
 DRAINED = 60.0
-"""The same for the need of a backlog."""
+"""Like STABILIZATION, for the need of a backlog."""
 REGRET = 600.0
-"""If more replicas are needed so many seconds after there were fewer, both changes were mistakes..."""
+"""If replicas are added within this many seconds of a decrease, the decrease was a mistake."""
 MOST_PATIENT = 3.0
-"""...and needs are remembered longer, up to so many times..."""
+"""After such mistakes needs are remembered longer, by at most this factor."""
 FORGIVEN = 1800.0
-"""...until there was no such mistake for so many seconds."""
+"""The factor is reset after this many seconds without a mistake."""
 STEP_DOWN = 0.5
 STEP_EVERY = 15.0
-"""At most this part of the replicas is removed within so many seconds; one always may be."""
+"""At most STEP_DOWN of the replicas, but at least one, are removed every STEP_EVERY seconds."""
 WORTH = 0.10
-"""Smaller changes are not made."""
+"""Changes by a smaller fraction of the replicas are not made."""
 BLIND = 120.0
 """Seconds for which a trend is believed while nothing is counted."""
 FAILING = 0.20
-"""If more than this part of the messages fails, more replicas only make more failures."""
+"""If more than this fraction of the messages fails, more replicas only make more failures."""
 MORE_WHILE_FAILING = 1.5
-"""...but retries need replicas too: at most so many times those that keep up with the arrivals."""
+"""Retries need replicas too, so while messages fail the limit is this many times the replicas for the arrivals."""
 LONG_WORK = 5.0
 """From this service time on, messages at work hold their replicas."""
 IDLE = 180.0
-"""Seconds without work before the last replica is removed, or the time of IDLE_SERVICES messages. KEDA's
-cooldownPeriod of 300 s begins anew only with a message that one of its looks, every 30 s, happens to find."""
+"""Seconds without work before the last replica is removed, or the time of IDLE_SERVICES messages if that is longer.
+KEDA's cooldownPeriod of 300 s restarts only when one of its polls, every 30 s, happens to find a message."""
 IDLE_SERVICES = 10.0
 
 
 def woken(memory: ScalingHistory, at: float, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
-    """Somebody sends to a service without replicas: one replica starts at once, and the next samples decide on more."""
-    number = min(policy.max, max(memory.desired or 0, policy.min, 1))
+    """A message was sent to a service without replicas: one replica starts at once, and the next samples decide on
+    more."""
+    number = _clamped(max(memory.desired or 0, 1), policy)
     memory = replace(memory, desired=number, busy_at=max(at, memory.busy_at or at))
     return memory, words.woken(number)
 
@@ -57,11 +58,8 @@ def advance(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tu
     if not _counts_are_known(sample):
         return _held(memory, sample, policy)
     if sample.slots is None and memory.last is not None:
-        sample = replace(sample, slots=memory.last.slots)  # those that come will be like those that were there
-    memory = _with(memory, sample)
-    work = _work(memory, sample, policy)
-    needs = _first_needs(memory, sample) if work is None else _needs(work, memory, sample, policy)
-    return _decided(memory, sample, policy, work, needs)
+        sample = replace(sample, slots=memory.last.slots)  # assume that new replicas are like the last ones
+    return _decided(_with(memory, sample), sample, policy)
 
 
 def _counts_are_known(sample: Sample) -> bool:
@@ -84,7 +82,7 @@ def _reports_are_known(sample: Sample) -> bool:
     return sample.busy is not None and sample.handled is not None
 
 
-def _grown(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int:
+def _for_trend(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int:
     """The replicas for a growing rate while the counts are unknown; 0 without a recent trend."""
     if memory.last is None or sample.at - memory.last.at > BLIND:
         return 0
@@ -94,15 +92,15 @@ def _grown(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int
 
 
 def _ordered(memory: ScalingHistory, sample: Sample) -> int | None:
-    """The replicas that were ordered last, or at first the existing ones; None: unknown. Further existing replicas
-    do not count: a rollout starts some, and would start more with every order."""
+    """The replicas that were ordered last, or at first the existing ones; None: unknown. Extra replicas do not count: a
+    rollout adds some, and would add more with every order."""
     return sample.replicas if memory.desired is None else memory.desired
 
 
 def _with(memory: ScalingHistory, sample: Sample) -> ScalingHistory:
     busy_at = sample.at if memory.busy_at is None or _was_busy(memory.last, sample) else memory.busy_at
     return replace(
-        grown(memory, sample),
+        _with_growth(memory, sample),
         arrivals=counted(memory.arrivals, sample),
         effort=watched(learnt(memory.effort, memory.last, sample), sample),
         last=sample,
@@ -155,17 +153,17 @@ def _work(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> Grou
 
 
 def _age(memory: ScalingHistory, sample: Sample) -> float | None:
-    """The age of the oldest waiting message; None: older than all that is remembered."""
+    """The age of the oldest waiting message; None: older than the history."""
     age = oldest_age(memory.arrivals, sample.waiting or 0, sample.at)
     if sample.oldest_call is None:
         return age
     return sample.oldest_call if age is None else min(age, sample.oldest_call)
 
 
-def _first_needs(memory: ScalingHistory, sample: Sample) -> Needs:
+def _first_needs(sample: Sample, there: int) -> Needs:
     """One replica is enough to measure the service time. Existing replicas stay."""
     if sample.waiting or sample.in_flight or sample.spooled:
-        return Needs(0, max(1, _ordered(memory, sample) or 0), 0)
+        return Needs(0, max(1, there), 0)
     return Needs(1 if sample.besides else 0, 0, 0)
 
 
@@ -197,7 +195,7 @@ def _held(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tupl
     there = _ordered(memory, sample)
     if there is None:
         return memory, words.unknown(sample)
-    stays = _clamped(max(there, _grown(memory, sample, policy)), policy)
+    stays = _clamped(max(there, _for_trend(memory, sample, policy)), policy)
     return replace(memory, desired=stays), words.stale(stays, sample)
 
 
@@ -209,13 +207,13 @@ def _useful(number: int, sample: Sample) -> int:
     return min(number, math.ceil(sample.shared * number) + sample.single)
 
 
-def _decided(
-    memory: ScalingHistory, sample: Sample, policy: ScalingPolicy, work: GroupLoad | None, needs: Needs
-) -> tuple[ScalingHistory, Decision]:
-    known = _reports_are_known(sample)
+def _decided(memory: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
     there = _ordered(memory, sample)
     if there is None:
         return memory, words.unknown(sample)
+    known = _reports_are_known(sample)
+    work = _work(memory, sample, policy)
+    needs = _first_needs(sample, there) if work is None else _needs(work, memory, sample, policy)
     need = _clamped(_useful(needs.most, sample), policy)
     memory = _forgiven(memory, sample)
     usual = max(STABILIZATION, 2 * lead(sample, policy))
@@ -240,7 +238,7 @@ def _decided(
 def _noted(
     memory: ScalingHistory, sample: Sample, policy: ScalingPolicy, needs: Needs, look_back: float
 ) -> ScalingHistory:
-    """Remember the needs: that of a rate for longer than that of a backlog."""
+    """Remember the needs. The need for a rate is kept longer than the need for a backlog."""
     soon = min(look_back, max(DRAINED, 2 * lead(sample, policy)))
     lasting = _clamped(_useful(max(needs.flow, needs.at_work), sample), policy)
     passing = _clamped(_useful(needs.drain, sample), policy)
@@ -254,7 +252,8 @@ def _noted(
 def _with_need(
     before: tuple[tuple[float, int], ...], at: float, need: int, seconds: float
 ) -> tuple[tuple[float, int], ...]:
-    """The needs of the last `seconds`, without those that a later one reaches. So the first is the largest."""
+    """The needs of the last `seconds`, without those that a later need equals or exceeds. So the first is the
+    largest."""
     return (*(each for each in before if each[0] > at - seconds and each[1] > need), (at, need))
 
 
@@ -294,7 +293,7 @@ def _down(
     if _is_idle(memory, sample, policy, 0.0 if work is None else work.service):
         return need, ""
     if memory.arrivals.slow is None or memory.begun_at is None or memory.begun_at > sample.at - look_back:
-        return there, "damped"  # what is remembered does not reach back so far yet
+        return there, "damped"  # the history is still too short
     floor, held = (need, "") if need else (1, "not-idle")
     recently = max(memory.needs[0][1], memory.backlogs[0][1])
     if recently > floor:
@@ -306,7 +305,7 @@ def _down(
     if there - floor < max(1.0, WORTH * there):
         return there, held or ("damped" if floor < there else "")
     if sample.replicas is not None and sample.replicas > there:
-        return there, "damped"  # those that were to go are there still, or a rollout is on its way
+        return there, "damped"  # removed replicas are still there, or a rollout is under way
     if memory.lowered_at is not None and sample.at - memory.lowered_at < STEP_EVERY:
         return there, "damped"
     lowest = there - max(1, math.floor(STEP_DOWN * there))
@@ -317,15 +316,15 @@ SMOOTHED = 2 * EVERY
 LOOKS_AFTER = 4 * EVERY
 """Seconds after an increase until its effect is measured; at least the time of two messages."""
 HELPS = 0.25
-"""Added replicas help if they reach this part of their expected rate."""
+"""Added replicas help if they reach this fraction of their expected rate."""
 MEANT_SOMETHING = 10.0
 """With fewer expected messages in that time, the measurement means nothing."""
 SATURATED = 300.0
-"""If replicas did not help, none are added for so many seconds, unless the queue is empty before."""
+"""If added replicas did not help, no more are added for this many seconds, or until the queue is empty."""
 
 
-def grown(memory: ScalingHistory, sample: Sample) -> ScalingHistory:
-    """Update what is known of added replicas."""
+def _with_growth(memory: ScalingHistory, sample: Sample) -> ScalingHistory:
+    """Update the measurement of whether added replicas help."""
     before = memory.last
     if before is None or sample.done is None or before.done is None or sample.at <= before.at:
         return memory

@@ -3,8 +3,8 @@
 A pod is removed once its instance has drained. Until then it comes on top of the wanted replicas, because a draining
 instance never takes messages again. A ReplicaSet first deletes pods without a node, then those whose containers do not
 run yet, then those that are not ready, then those with the lowest `controller.kubernetes.io/pod-deletion-cost` (0 by
-default). So pods that may go get a cost below 0, and all others stay unchanged. Only so many replicas are removed as
-come before all pods that must stay."""
+default). So pods that may go get a cost below 0, and all others stay unchanged. The replicas are lowered only by the
+number of pods that precede, in this order, every pod that must stay."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -19,11 +19,11 @@ MARKED = -1_000_000
 """The cost of a pod that may be deleted, plus its messages in flight: of several marked pods the least busy one goes
 first."""
 UNKNOWN = 100_000
-"""The assumed messages of a pod without a known instance: rather busy than idle."""
+"""The messages in flight assumed for a pod without a known instance, so that it counts as busy."""
 
 
 class ClusterFault(Exception):
-    """The message says why the cluster did not obey, and what to do."""
+    """The message says why the request to the cluster failed, and what to do."""
 
 
 class Scale(NamedTuple):
@@ -33,7 +33,7 @@ class Scale(NamedTuple):
     selector: str
     """The label selector of its pods."""
     version: str
-    """The version of the object. A change names it, so that two changes at once are noticed."""
+    """The object's resourceVersion. An update names it, so that concurrent changes are detected."""
 
 
 class Pod(NamedTuple):
@@ -57,7 +57,7 @@ class Occupant(NamedTuple):
     service: str
     id: str
     host: str
-    """Its own address, which is its pod's."""
+    """The instance's address, which is its pod's."""
     in_flight: int
     drains: bool = False
     """It drains, or was told to."""
@@ -105,8 +105,8 @@ def planned(pods: Sequence[Pod], occupants: Sequence[Occupant], ordered: int, de
 
 
 def _replicas(here: Sequence[Pod], stay: Sequence[Pod], goes: set[str], waited_for: int, desired: int) -> int:
-    """`goes` are the pods that may be deleted. New pods come before any is deleted. But pods that find no room may
-    be waiting for a deletion, and are ordered again after it."""
+    """`goes` are the pods that may be deleted. New pods start before any pod is deleted. But unschedulable pods may
+    need the room that a deletion frees, so they are ordered again after it."""
     unplaced = {pod.name for pod in stay if pod.unplaced}
     if goes and _first(here, goes | unplaced) > len(unplaced) > 0:
         return len(here) - _first(here, goes | unplaced)
@@ -162,7 +162,7 @@ def _inside(pods: Sequence[Pod], occupants: Sequence[Occupant]) -> Mapping[str, 
 
 def host_part(pod: str) -> str:
     """The beginning of instance ids in this pod: its name, cut if it is too long."""
-    return instance_id(pod, _ANY)[: -len(_ANY) - 1]
+    return pod_of(instance_id(pod, _ANY))
 
 
 def pod_of(instance: str) -> str:

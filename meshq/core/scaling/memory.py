@@ -1,7 +1,7 @@
 """The scaling state of one consumer group, from one sample to the next. It is frozen: each decision returns a new one.
 
 It includes the time from ordering a replica to its first message. This time is measured from outside, so it does not
-matter who orders the replica."""
+matter which scaler orders the replica."""
 
 import math
 from collections import deque
@@ -27,9 +27,9 @@ class Arrivals:
     slow: float | None = None
     """The smoothed rate: messages a second."""
     done: float = 0.0
-    """`done` of the last sample with one: a counter..."""
+    """The `done` counter of the last sample that had one."""
     there: int = 0
-    """...and its messages, waiting or in flight."""
+    """The waiting and in-flight messages of that sample."""
     left: float = 0.0
     """The increase of `done` between the last two samples."""
 
@@ -44,7 +44,7 @@ class ServiceTimes:
     squares: float = 0.0
     failed: float = 0.0
     stuck_since: float | None = None
-    """Since then messages are in flight, and none was ever handled."""
+    """Since when messages have been in flight, while none has ever been handled."""
     recent: tuple[tuple[float, float, float], ...] = ()
     """The last samples while more messages waited: (time, messages at work, counter of settled messages)."""
 
@@ -56,9 +56,9 @@ class Growth:
     at: float
     """When the last of them became ready."""
     ready: int
-    """The ready replicas before..."""
+    """The ready replicas before the increase."""
     settled: float
-    """...and the messages a second that they settled."""
+    """The messages a second that those replicas settled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +68,9 @@ class ScalingHistory:
     arrivals: Arrivals = field(default_factory=Arrivals)
     effort: ServiceTimes = field(default_factory=ServiceTimes)
     begun_at: float | None = None
-    """The time of the first such sample."""
+    """The time of the first sample with known counts."""
     needs: tuple[tuple[float, int], ...] = ()
-    """(time, needed replicas) for as long as a decrease looks back, without needs that a later one reaches: the
+    """(time, needed replicas) as far back as a decrease looks, without needs that a later one equals or exceeds. The
     first is the largest."""
     backlogs: tuple[tuple[float, int], ...] = ()
     """The same for backlogs."""
@@ -107,30 +107,25 @@ class Leads:
         self._ready: int | None = None
 
     def note(self, at: float, desired: int | None, ready: int | None) -> None:
-        """Note the last decision and the ready replicas. The first call is only the beginning."""
+        """Note the last decision and the ready replicas. The first call only sets the baseline."""
         if self._ready is None:
             self._ready, self._wanted = ready, max(desired or 0, ready or 0)
             return
         while self._ordered and at - self._ordered[0] > LOST:
             self._ordered.popleft()
         if ready is not None:
-            for _ in range(ready - self._ready):
-                if self._ordered:
-                    self._took.append(at - self._ordered.popleft())
+            for _ in range(min(ready - self._ready, len(self._ordered))):
+                self._took.append(at - self._ordered.popleft())
             self._ready = ready
         if desired is not None:
             self._ordered.extend([at] * (desired - self._wanted))
-            for _ in range(self._wanted - desired):
-                if self._ordered:
-                    self._ordered.pop()
+            for _ in range(min(self._wanted - desired, len(self._ordered))):
+                self._ordered.pop()
             self._wanted = desired
-        if self._ready is not None and self._ready >= self._wanted:
-            self._ordered.clear()  # a start is not seen where another replica ends at that moment, as in a rollout
+        if self._ready >= self._wanted:
+            self._ordered.clear()  # a start goes unseen if another replica ends at the same time, as in a rollout
 
     @property
     def lead(self) -> float | None:
         """The 90th percentile, in seconds; None: no start was measured."""
-        if not self._took:
-            return None
-        ordered = sorted(self._took)
-        return ordered[min(len(ordered) - 1, math.ceil(QUANTILE * len(ordered)) - 1)]
+        return sorted(self._took)[math.ceil(QUANTILE * len(self._took)) - 1] if self._took else None

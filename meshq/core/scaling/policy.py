@@ -7,8 +7,7 @@ from dataclasses import fields
 from types import MappingProxyType
 from typing import Any
 
-from meshq.core.maps import MapReader
-from meshq.core.policy_fields import read_by_major
+from meshq.core.maps import MapReader, read_by_major
 from meshq.core.scaling.values import Scaling, ScalingPolicy
 from meshq.core.units import parse_duration_ms, show_duration_ms
 
@@ -18,10 +17,12 @@ LONGEST = 86_400.0
 EXAMPLE = "{min: 0, max: 20, wait: 10s}"
 KEYS = tuple(each.name for each in fields(ScalingPolicy))
 """The keys for one version."""
+ANY_MAX = ScalingPolicy(max=MOST_REPLICAS)
+"""Defaults for checking a part of a policy, whose `max` is not known yet: no `min` is too high."""
 
 
 def read_scaling(value: object) -> Scaling:
-    """Raises BadPolicy with every fault."""
+    """Raises BadMap with every fault."""
     reading = MapReader(value, (*KEYS, "versions"), EXAMPLE)
     given = {key: each for key, each in value.items() if key in KEYS} if isinstance(value, Mapping) else {}
     usual = reading.take_all(lambda: read_policy(given), ScalingPolicy())
@@ -35,7 +36,7 @@ def read_scaling(value: object) -> Scaling:
 
 
 def read_policy(value: object, usual: ScalingPolicy = ScalingPolicy()) -> ScalingPolicy:  # noqa: B008 - frozen
-    """The policy of one version, with defaults from `usual`. Numbers may be text. Raises BadPolicy with every fault."""
+    """The policy of one version, with defaults from `usual`. Numbers may be text. Raises BadMap with every fault."""
     reading = MapReader(value, KEYS, EXAMPLE)
     policy = ScalingPolicy(
         wait=reading.take("wait", _seconds, usual.wait),
@@ -83,20 +84,16 @@ def _quantile(value: object) -> float:
 
 
 def scaling_as_json(scaling: Scaling) -> dict[str, Any]:
-    said = _policy_as_json(scaling.usual, ScalingPolicy())
+    said = policy_as_json(scaling.usual, ScalingPolicy())
     if scaling.versions:
         said["versions"] = {
-            str(major): _policy_as_json(own, scaling.usual) for major, own in sorted(scaling.versions.items())
+            str(major): policy_as_json(own, scaling.usual) for major, own in sorted(scaling.versions.items())
         }
     return said
 
 
-def policy_as_json(policy: ScalingPolicy) -> dict[str, Any]:
-    """The whole policy of one version, without unset keys."""
-    return _policy_as_json(policy, None)
-
-
-def _policy_as_json(policy: ScalingPolicy, usual: ScalingPolicy | None) -> dict[str, Any]:
+def policy_as_json(policy: ScalingPolicy, usual: ScalingPolicy | None = None) -> dict[str, Any]:
+    """The policy of one version, without unset keys and without those that are the same in `usual`."""
     return {
         key: show_duration_ms(round(value * 1000)) if key in _DURATIONS else value
         for key in KEYS

@@ -17,7 +17,7 @@ from meshq.core.scaling.memory import Arrivals, ServiceTimes
 from meshq.core.scaling.values import Sample
 
 MOST_USED = 0.92
-"""The part of the slots that arrivals may fill on average. With more, waits grow faster than anybody can react."""
+"""The fraction of the slots that arrivals may fill on average. With more, waits grow faster than anybody can react."""
 MOST_ERLANG = 2000
 """Above this offered load MOST_USED alone decides: waits are practically impossible there, and the formula is slow."""
 BURST_WINDOWS = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 320.0)
@@ -40,7 +40,7 @@ class GroupLoad(NamedTuple):
     at_work: float
     """Messages at work."""
     age: float
-    """The age of the oldest waiting message in seconds; infinite if it is older than all that is remembered."""
+    """The age of the oldest waiting message in seconds; infinite if it is older than the history."""
     ready: float
     pending: float
     """Ordered replicas that are not ready yet."""
@@ -119,8 +119,8 @@ def _slots_for_long_work(work: GroupLoad) -> int:
 
 
 def burst_memory(arrivals: Arrivals, work: GroupLoad, most: int) -> int:
-    """The replicas that would have met the wait in every remembered burst, if others come `lead` seconds late; 0 if
-    those come early enough."""
+    """The replicas that would have met the wait in every remembered burst, if further replicas arrive `lead` seconds
+    late; 0 if those arrive early enough."""
     if not arrivals.totals:
         return 0
     need = 0.0
@@ -128,28 +128,28 @@ def burst_memory(arrivals: Arrivals, work: GroupLoad, most: int) -> int:
     for window in BURST_WINDOWS:
         helped = most * max(0.0, window + work.wait - work.lead)
         late = min(work.lead, window + work.wait)
-        if (everything - helped) / late > need:  # else no burst of all that came could make it more
+        if (everything - helped) / late > need:  # else not even all arrivals in one burst would raise the need
             need = max(need, (most_within(arrivals, window) / work.each - helped) / late)
     return math.ceil(BURST_MARGIN * need) if need > 0 else 0
 
 
 FORGOTTEN = 60.0
-"""After so many seconds a message counts for 1/e, unless fewer than FEW are known."""
+"""After this many seconds a message's weight has decayed to 1/e, unless fewer than FEW messages are known."""
 FEW = 20.0
 AT_FIRST = 50.0
 """How many messages the history before the first sample counts for."""
 SLOWER_WITHIN = 10.0
-"""Over so many seconds the present service time is measured. It is longer than usual if..."""
+"""The current service time is measured over this many seconds."""
 SURPRISE = 3.0
-"""...fewer messages were settled by so many standard deviations of a Poisson process."""
+"""The app has slowed down if it settled fewer messages than expected by this many Poisson standard deviations."""
 MOST_SLOWER = 5.0
 """Beyond this factor an app hangs, and more replicas would hang too."""
 SHORTEST = 1e-4
-"""The shortest service time in seconds, so that a clock with 0 does not make a replica infinitely fast."""
+"""The shortest service time in seconds, so that a measured 0 does not make a replica infinitely fast."""
 
 
 def learnt(effort: ServiceTimes, before: Sample | None, sample: Sample) -> ServiceTimes:
-    """Add a sample. Without reports, or after a counter began anew, nothing is learnt."""
+    """Add a sample. Without reports, or after a counter was reset, nothing is learnt."""
     if sample.handled is None or sample.busy is None:
         return _stuck(effort, sample)
     if before is None or before.handled is None or before.busy is None:
@@ -226,5 +226,5 @@ def variation(effort: ServiceTimes) -> float:
 
 
 def failing(effort: ServiceTimes) -> float:
-    """The failing part of the messages."""
+    """The fraction of the messages that fail."""
     return effort.failed / effort.messages if effort.messages > 0 else 0.0

@@ -11,31 +11,32 @@ EVERY = 5.0
 STALE_AFTER = 3 * EVERY
 """Older figures are no reason to remove replicas."""
 
-DEFAULT_WAIT = 10.0
-DEFAULT_QUANTILE = 0.95
 DEFAULT_MAX = 20
 DEFAULT_LEAD = 12.0
-"""Until a start is measured."""
+"""Seconds for a replica to start, until a start has been measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
-    """What is wanted of one version of a service. Times are seconds. docs/mesh-yaml.md has the text under each field."""
+    """The scaling targets of one version of a service. Times are seconds. The fields' texts go into
+    docs/mesh-yaml.md."""
 
-    wait: float = DEFAULT_WAIT
+    wait: float = 10.0
     """How long a message may wait before an instance takes it."""
-    quantile: float = DEFAULT_QUANTILE
-    """The part of all messages that has to be taken within that time: above 0 and below 1."""
+    quantile: float = 0.95
+    """The fraction of all messages that has to be taken within that time: above 0 and below 1."""
     min: int = 0
     """The fewest replicas."""
     max: int = DEFAULT_MAX
     """The most replicas."""
     lead: float | None = None
-    """How long a replica takes from its order to its first message. Without it the time is measured."""
+    """How long a replica takes from its order to its first message. By default this is measured."""
     idle: float | None = None
-    """How long there is no work before the last replica goes. Without it 3 min, or ten times what a message takes if that is more."""
+    """Idle time before the last replica is removed. By default 3 min, or ten times the work on one message if that is
+    longer."""
     stabilization: float | None = None
-    """How long a need is remembered before fewer replicas will do. Without it 5 min, or twice the lead if that is more."""
+    """How long fewer replicas must be enough before any are removed. By default 5 min, or twice the lead if that is
+    longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,29 +51,25 @@ class Scaling:
         return self.versions.get(major, self.usual)
 
 
-USUAL = Scaling()
-"""The default."""
-
-
 @dataclass(frozen=True, slots=True)
 class Sample:
     """The figures of one consumer group at the time `at`."""
 
     at: float
     counted_at: float | None
-    """The time of the broker's counts; None: they are unknown now, and those here are useless."""
+    """The time of the broker's counts; None: they are unknown now, and the counts in this sample must be ignored."""
     waiting: int | None
     """Ready messages in all queues, on all nodes."""
     in_flight: int | None
     """Unsettled messages at consumers."""
     done: float | None
-    """Messages that left the queues: acknowledged, dead-lettered, expired. A counter: it may begin anew."""
+    """Messages that left the queues: acknowledged, dead-lettered, expired. A counter, which may reset."""
     reported_at: float | None
     """The time of the oldest report that is included; None: there is none."""
     replicas: int | None
     """Existing and ordered instances, without draining ones."""
     ready: int | None
-    """Those that take messages."""
+    """Instances that take messages."""
     slots: float | None
     """How many messages one instance works on at once."""
     busy: float | None
@@ -90,15 +87,16 @@ class Sample:
     besides: str | None = ""
     """Other work that needs one instance, in words; "": none; None: unknown."""
     single: int = 0
-    """Queues with messages that serve only one replica at a time..."""
+    """The number of non-empty queues that serve only one replica at a time."""
     shared: float = 1.0
-    """...and the part of all messages in other queues."""
+    """The fraction of all messages that are in other queues."""
     age_is_bound: bool = False
     """Waited calls are among the messages. They expire and others take their place, so ages are upper bounds."""
     oldest_call: float | None = None
-    """The age of the oldest waited call in seconds, by its caller; None if other messages wait too, or if unknown."""
+    """The age of the oldest waited call in seconds, as its caller reports it; None if other messages wait too, or if
+    unknown."""
     other_queues: bool = False
-    """The queues are others than at the last sample. So it is unknown how many of their messages came since."""
+    """The set of queues changed since the last sample, so the arrivals since then are unknown."""
 
 
 @dataclass(frozen=True, slots=True)

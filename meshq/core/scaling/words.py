@@ -12,11 +12,11 @@ NOTHING_YET = Decision(None, "nothing was counted yet", stale=True)
 
 
 def unknown(sample: Sample) -> Decision:
-    return Decision(None, f"{_missing(sample)}, and it was not known before either", "stale", True, _figures(sample))
+    return Decision(None, f"{_missing(sample)}, and there is no earlier figure", "stale", True, _figures(sample))
 
 
 def stale(stays: int, sample: Sample) -> Decision:
-    return Decision(stays, f"{_missing(sample)}: what is there stays", "stale", True, _figures(sample))
+    return Decision(stays, f"{_missing(sample)}: the replicas stay as they are", "stale", True, _figures(sample))
 
 
 def woken(number: int) -> Decision:
@@ -24,8 +24,8 @@ def woken(number: int) -> Decision:
 
 
 def agreed(decision: Decision, number: int) -> Decision:
-    """The decision of another replica of the server."""
-    reason = "another replica of `meshq signals` has looked for longer, and says so"
+    """Adopt the number that another replica of `meshq signals` decided."""
+    reason = "another replica of `meshq signals` decided this, and has watched for longer"
     return replace(decision, desired=number, reason=reason, held="", stale=False)
 
 
@@ -91,15 +91,15 @@ def _figures(sample: Sample) -> Mapping[str, float | None]:
 
 
 _GUARDS = {
-    "stale": "figures are missing or old, so that nothing goes",
+    "stale": "figures are missing or old, so no replica is removed",
     "failing": "too many messages fail for more replicas to help",
-    "saturated": "the replicas added last did not help, so that no more come",
+    "saturated": "the replicas added last did not help, so no more are added",
     "damped": "a change waits until it is needed for a while and large enough",
     "burst-memory": "a burst like the last ones could not be met otherwise",
     "not-idle": "it was not idle for long enough to go to zero",
     "max": "the policy allows no more",
     "min": "the policy allows no fewer",
-    "single": "what waits there goes to one replica at a time",
+    "single": "the waiting messages go to one replica at a time",
 }
 
 
@@ -111,13 +111,13 @@ def _because(needs: Needs, work: GroupLoad | None, sample: Sample) -> str:
         if not there:
             return "there is nothing to do"
         is_there = "1 message is" if there == 1 else f"{there} messages are"
-        return f"{is_there} there, and what one takes is not known yet"
+        return f"{is_there} there, and the time per message is not known yet"
     if needs.most == 0:
         return "there is nothing to do"
     if needs.drain >= max(needs.flow, needs.at_work):
         return (
             f"{_wait(work)}, the oldest for {_age(work)}, and {_come(work.rate)}: "
-            f"{_do(needs.drain, 'work')} off in time what is there"
+            f"{_do(needs.drain, 'work')} off the backlog in time"
         )
     if needs.at_work > needs.flow:
         busy = f"{_replicas(needs.at_work)} busy"

@@ -1,1 +1,1 @@
-"""Listeners and routes from the objects of Kubernetes, in place of those in the gateway's file."""
+"""Listeners and routes from Kubernetes objects instead of the gateway's file."""

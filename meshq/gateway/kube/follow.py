@@ -1,7 +1,8 @@
-"""Keeps up with the objects of Kubernetes, has the gateway use them, and writes their statuses.
+"""Watches Kubernetes objects, applies them to the gateway, and writes their statuses.
 
-Every replica reads all objects; the one with the lowest id writes, so that two replicas with different pictures of the mesh do
-not write against each other for ever."""
+Every replica reads all objects, but only the ready one with the lowest id writes. Otherwise two replicas with different
+pictures of the mesh would overwrite each other forever.
+"""
 
 import asyncio
 import logging
@@ -16,11 +17,12 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
 from meshq.core.scaling.deployment import ClusterFault
-from meshq.gateway.config import Certificate, GatewayFile, Sources
+from meshq.gateway.config import CallbackUrl, Certificate, GatewayFile, Sources
 from meshq.gateway.kube.objects import Kind, Name, Object, Objects, Warned, name_of
 from meshq.gateway.kube.services import DIGEST
 from meshq.gateway.kube.translate import Translated, translate
 from meshq.ports import Clock
+from meshq.settings import BadSettings
 from meshq.tasks import Tasks, happens
 
 logger = logging.getLogger(__name__)
@@ -28,41 +30,41 @@ logger = logging.getLogger(__name__)
 LOOK = 1.0
 """Seconds between two looks at the mesh."""
 PAUSE = 0.1
-"""Seconds in which further changes are collected."""
+"""Seconds to wait for further changes before applying one."""
 AGAIN = 1.0
-"""Seconds after a fault of the Kubernetes API."""
+"""Seconds before a retry after a Kubernetes API error."""
 MOST_AGAIN = 60.0
-"""Seconds between two tries to write what it refuses again and again."""
+"""The longest backoff for a refused write, in seconds."""
 ABSENT = 10.0
-"""Seconds between two looks whether a kind is installed."""
-MEMORY = next((folder for folder in ("/dev/shm",) if os.access(folder, os.W_OK)), None)
-"""A folder that is on no disk, for the keys of certificates. None: the usual folder for temporary files."""
+"""Seconds between checks for a kind that is not installed."""
+MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+"""An in-memory folder for private keys; None means the default temporary folder."""
 
 
 class KubernetesApi(Protocol):
     """The Kubernetes API. Every method may raise ClusterFault."""
 
     async def objects(self, path: str) -> tuple[Sequence[Object], str]:
-        """All at this path, and the version from which `changes` goes on; "" if there is no such kind."""
+        """All objects at `path`, and the resource version to pass to `changes` ("" if the kind is not installed)."""
 
     def changes(self, path: str, version: str) -> AsyncIterator[tuple[str, Object]]:
-        """`ADDED`, `MODIFIED` or `DELETED`, and the object. Ends after some minutes."""
+        """Yields `ADDED`, `MODIFIED` or `DELETED` with the object. Ends after a few minutes."""
 
     async def apply(self, path: str, wanted: Object) -> None:
-        """Make this object, or change it to what is wanted."""
+        """Creates or updates the object."""
 
     async def delete(self, path: str) -> None:
-        """Does nothing if there is none."""
+        """Does nothing if the object does not exist."""
 
     async def set_status(self, path: str, version: str, status: Object) -> None:
-        """Does nothing if the object has another version now."""
+        """Does nothing if the object's resource version is no longer `version`."""
 
     async def warn(self, ingress: Object, message: str) -> None:
-        """Make an Event, unless there is the same already."""
+        """Creates an Event, unless an identical one exists."""
 
 
 class ReplicaState(NamedTuple):
-    """What matters here of the mesh and of this replica."""
+    """The state of the mesh and of this replica that statuses depend on."""
 
     services: frozenset[str]
     closed: Mapping[int, str]
@@ -72,22 +74,20 @@ class ReplicaState(NamedTuple):
 
 
 class FailedWrite(NamedTuple):
-    """A write that did not succeed."""
-
     fault: str = ""
     pause: float = AGAIN / 2
     until: float = 0.0
-    """By the event loop's clock."""
+    """When to retry, by the event loop's clock."""
 
 
-Use = Callable[[Sources], Awaitable[str]]
-"""Has the gateway use these; returns why it does not, or "" if it does."""
+Use = Callable[[Sources], Awaitable[None]]
+"""Applies a configuration to the gateway. Raises BadSettings."""
 Fits = Callable[[Path, Path], bool]
 """Whether the two files are a certificate and its key."""
 
 
 class Follower:
-    """`file` has what does not come from Kubernetes, and names the Service before the gateway."""
+    """`file` holds the settings that do not come from Kubernetes, and names the Service in front of the gateway."""
 
     def __init__(self, cluster: KubernetesApi, clock: Clock, file: Sources, use: Use, fits: Fits) -> None:
         self._cluster = cluster
@@ -96,29 +96,29 @@ class Follower:
         self._use = use
         self._fits = fits
         self._found: dict[Kind, dict[Name, Object]] = {}
-        self._revision = 0
-        """Of what the gateway uses: objects and file."""
         self._changed = asyncio.Event()
+        """Set when the file or an object in use changes."""
         self._used: GatewayFile | None = None
         self._in_use: Objects | None = None
-        """What `_used` was made of. None while that changes, when every change matters."""
-        self._made = Translated()
+        """The objects behind `_used`. None during an update, when every change counts."""
+        self._made: Translated | None = None
+        """The translation to write back to Kubernetes. None while another replica writes."""
         self._to_write = asyncio.Event()
-        self._writes = False
         self._warned: set[tuple[str, str]] = set()
-        """The uid of an Ingress, and what was said of it."""
+        """The Events already created, as (Ingress uid, message)."""
         self._tasks = Tasks()
 
     async def read(self) -> None:
-        """Use all objects as they are now. Raises ClusterFault."""
-        # What the definition says matters for one status only, so nobody waits for the right to read it.
+        """Lists and applies all objects once. Raises ClusterFault."""
+        # The definition affects only one status, so startup does not depend on the right to read it.
         await asyncio.gather(*(self._list(kind) for kind in Kind if kind is not Kind.DEFINITION))
-        fault = await self._apply(ReplicaState(frozenset(), {}, writes=False))
-        if fault:
-            raise ClusterFault(fault)
+        try:
+            await self._apply(ReplicaState(frozenset(), {}, writes=False))
+        except BadSettings as fault:
+            raise ClusterFault(str(fault)) from fault
 
     def start(self, mesh: Callable[[], ReplicaState]) -> None:
-        """Use every change from now on."""
+        """Starts watching for changes."""
         for kind in Kind:
             self._tasks.start(self._watch(kind), f"follow objects of Kubernetes: {kind.name}")
         self._tasks.start(self._run(mesh), "use the objects of Kubernetes")
@@ -128,21 +128,17 @@ class Follower:
         await self._tasks.close()
 
     def use_file(self, file: Sources) -> None:
-        """It has changed."""
         self._file = file
-        self._note_change()
+        self._used = None  # the configuration may be the same, and a secret that it names new
+        self._changed.set()
 
     # --- reading -----------------------------------------------------------------------------------------------------------
 
-    def _note_change(self) -> None:
-        self._revision += 1
-        self._changed.set()
-
     def _note(self, kind: Kind, names: Iterable[Name]) -> None:
-        """These objects have changed."""
+        """Notes a change if the configuration depends on one of these objects."""
         used = self._in_use
         if any(used is None or used.depend_on(kind, name) for name in names):
-            self._note_change()
+            self._changed.set()
 
     async def _list(self, kind: Kind) -> str:
         found, version = await self._cluster.objects(kind.value)
@@ -155,7 +151,7 @@ class Follower:
         return version
 
     async def _watch(self, kind: Kind) -> None:
-        """All objects are read again whenever the stream of changes ends, so that nothing is missed for longer."""
+        """Lists all objects again whenever the watch ends, so that no change stays missed."""
         said = ""
         while True:
             try:
@@ -183,36 +179,37 @@ class Follower:
         while True:
             await happens(self._changed, LOOK)
             await asyncio.sleep(PAUSE)
-            self._changed.clear()
-            seen = self._revision, mesh()
-            if seen == done:
+            state = mesh()
+            if state == done and not self._changed.is_set():
                 continue
+            self._changed.clear()
+            done = None  # so that a failure is tried again
             try:
-                fault = await self._apply(seen[1])
+                made = await self._apply(state)
+            except BadSettings as fault:
+                if str(fault) != said:
+                    logger.error("the changed objects of Kubernetes are not used: %s; trying again", fault)
+                said = str(fault)
+                continue
             except Exception:
                 logger.exception("the objects of Kubernetes could not be used; trying again")
                 continue
-            if fault and fault != said:
-                logger.error("the changed objects of Kubernetes are not used: %s; trying again", fault)
-            said = fault
-            if not fault:
-                done = seen
-                if mesh().closed != seen[1].closed:
-                    self._changed.set()  # the statuses have to say of a new port that it cannot be opened
-                    continue
-                self._writes = seen[1].writes
-                if self._writes:
-                    self._to_write.set()
+            done, said = state, ""
+            if mesh().closed != state.closed:
+                self._changed.set()  # the statuses must report that a new port cannot be opened
+            else:
+                self._made = made if state.writes else None
+                self._to_write.set()
 
-    async def _apply(self, mesh: ReplicaState) -> str:
-        """Returns why the objects cannot be used; "" if they are."""
-        assert self._file.config.kubernetes is not None
+    async def _apply(self, mesh: ReplicaState) -> Translated:
+        """Raises BadSettings if the objects cannot be used."""
+        file, settings = self._file, self._file.config.kubernetes
+        assert settings is not None
         self._in_use = None
         objects = Objects({kind: dict(found) for kind, found in self._found.items()})
         now = datetime.fromtimestamp(self._clock.mesh_ms() // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         with TemporaryDirectory(prefix="meshq-", dir=MEMORY) as folder:
             keep = partial(_keep, Path(folder), self._fits)
-            settings = self._file.config.kubernetes
             work = asyncio.get_running_loop().run_in_executor(
                 None, translate, objects, settings, mesh.services, mesh.closed, keep, now
             )
@@ -220,21 +217,20 @@ class Follower:
                 made = await asyncio.shield(work)
             finally:
                 await asyncio.wait({work})  # a thread cannot be cancelled, and this one writes into the folder
-            found = {"listeners": tuple(made.listeners), "routes": tuple(made.routes)}
-            config = self._file.config.model_copy(update=found)
+            found = {"listeners": tuple(made.listeners), "routes": tuple(made.routes), "callbacks": _callbacks(file)}
+            config = file.config.model_copy(update=found)
             if config != self._used:
-                fault = await self._use(Sources(Path(folder, "gateway.yaml"), config))
-                if fault:
-                    return fault
-                self._used = config
-        self._made, self._in_use = made, objects
-        return ""
+                await self._use(Sources(Path(folder, "gateway.yaml"), config))
+                self._used = config if file is self._file else None
+        self._in_use = objects
+        return made
 
     # --- writing -----------------------------------------------------------------------------------------------------------
 
     async def _write(self) -> None:
-        """Beside everything else, because a thousand new routes take seconds. The API may refuse a write for good, so each that
-        fails has a pause of its own, which doubles, and the others go on."""
+        """Runs as its own task, because a thousand new routes take seconds. The API may refuse a write permanently, so
+        each failed write has its own exponential backoff and blocks no other.
+        """
         clock = asyncio.get_running_loop().time
         failed: dict[tuple[str, str], FailedWrite] = {}
         while True:
@@ -242,7 +238,7 @@ class Follower:
             await happens(self._to_write, None if due is None else max(0.0, due - clock()))
             self._to_write.clear()
             before, failed = failed, {}
-            for what, write in self._wanted(self._made) if self._writes else ():
+            for what, write in () if self._made is None else self._wanted(self._made):
                 last = before.get(what, FailedWrite())
                 if clock() < last.until:
                     failed[what] = last
@@ -256,7 +252,7 @@ class Follower:
                 logger.warning("objects in Kubernetes are not up to date: %s; trying again", new)
 
     def _wanted(self, made: Translated) -> Iterator[tuple[tuple[str, str], Callable[[], Awaitable[None]]]]:
-        """Each with what it is about and in which version: another version may be taken where one was refused."""
+        """The pending writes, keyed by path and version, so that a new version starts without backoff."""
         cluster = self._cluster
         for each in made.services:
             path = Kind.SERVICE.path(name_of(each))
@@ -276,8 +272,16 @@ class Follower:
         self._warned.add(what)
 
 
+def _callbacks(file: Sources) -> tuple[CallbackUrl, ...]:
+    """The file's callbacks with absolute paths, because relative paths would lead into the folder of certificates."""
+    return tuple(
+        each.model_copy(update={"secret": each.secret and file.beside(each.secret).absolute()})
+        for each in file.config.callbacks
+    )
+
+
 def _keep(folder: Path, fits: Fits, secret: Object) -> Certificate | None:
-    """OpenSSL reads certificates only from files. Their names tell when they change."""
+    """Writes the Secret to files, as `ssl` requires. Their names are digests, so a renewal changes them."""
     data = secret.get("data") or {}
     pair = [b64decode(data.get(key) or "") for key in ("tls.crt", "tls.key")]
     name = sha256(b"\0".join(pair)).hexdigest()

@@ -1,16 +1,19 @@
-"""Gateways of Kubernetes, whose listeners become listeners of this gateway.
+"""Translates the listeners of Kubernetes Gateways into listeners of this gateway.
 
-All Gateways of our classes share its ports and addresses. If two want the same port and hostname, the older one has them."""
+All Gateways of our classes share its ports and addresses. If two want the same port and hostname, the older one wins.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from meshq.gateway.config import Certificate, Listener
-from meshq.gateway.kube.front import Front, PortOwners
 from meshq.gateway.kube.objects import (
+    ACCEPTED,
     CLASSES,
     CONTROLLER,
     GATEWAY_API,
+    RESOLVED,
     Condition,
     Kind,
     Name,
@@ -19,11 +22,13 @@ from meshq.gateway.kube.objects import (
     Objects,
     as_status,
     name_of,
+    rejected,
     selects,
+    unresolved,
 )
 
 Keep = Callable[[Object], Certificate | None]
-"""Keeps the certificate of a Secret where a listener finds it. None: there is no good one in it."""
+"""Stores a Secret's certificate where a listener can load it. Returns None if the Secret has no valid one."""
 ROUTE = {"group": GATEWAY_API, "kind": "HTTPRoute"}
 FEATURES = (
     *(
@@ -40,10 +45,61 @@ FEATURES = (
     *("HTTPRouteRequestMultipleMirrors", "HTTPRouteRequestPercentageMirror", "HTTPRouteRequestTimeout"),
     *("HTTPRouteResponseHeaderModification", "HTTPRouteSchemeRedirect", "ReferenceGrant"),
 )
-"""What the gateway supports, in the words of the Gateway API, which wants them sorted. `make conformance` tests each."""
+"""The supported Gateway API features, sorted as the API requires. `make conformance` tests each."""
 MOST_ADDRESSES = 16
-"""More in a status are refused, with the rest of it."""
+"""The API refuses a status with more."""
 NO_PARAMETERS = "leave out infrastructure.parametersRef: this gateway has no parameters"
+
+
+class Front(NamedTuple):
+    """The Service in front of the gateway: clients see its ports and addresses."""
+
+    name: str
+    """`namespace/name`"""
+    exists: bool
+    ports: Mapping[int, int]
+    """Service port -> gateway port."""
+    closed: Mapping[int, str]
+    """Service port -> why the gateway cannot open its target port."""
+    addresses: tuple[tuple[str, str], ...]
+    """(`IPAddress` or `Hostname`, the address)."""
+
+
+def front(name: str, service: Object | None, closed: Mapping[int, str]) -> Front:
+    """`closed`: the ports that the gateway cannot open, and why."""
+    if service is None:
+        return Front(name, exists=False, ports={}, closed={}, addresses=())
+    spec = service["spec"]
+    ports = {each["port"]: each.get("targetPort", each["port"]) for each in spec.get("ports") or ()}
+    numbers = {port: target for port, target in ports.items() if isinstance(target, int)}
+    dead = {port: closed[target] for port, target in numbers.items() if target in closed}
+    return Front(name, True, numbers, dead, tuple(_addresses(spec, service.get("status") or {})))
+
+
+def _addresses(spec: Object, status: Object) -> list[tuple[str, str]]:
+    balancers: list[Any] = (status.get("loadBalancer") or {}).get("ingress") or []
+    found = [("IPAddress", each["ip"]) if each.get("ip") else ("Hostname", each["hostname"]) for each in balancers]
+    outside = found or [("IPAddress", each) for each in spec.get("externalIPs") or ()]
+    if outside or spec.get("type") == "LoadBalancer":
+        return outside
+    return [("IPAddress", each) for each in spec.get("clusterIPs") or () if each != "None"]
+
+
+class PortOwners:
+    """Assigns each port and hostname of the gateway to the first owner that asks."""
+
+    def __init__(self) -> None:
+        self._owners: dict[tuple[int, str], str] = {}
+        self._secure: dict[int, bool] = {}
+
+    def take(self, port: int, hostname: str, secure: bool, owner: str) -> Condition | None:
+        """Returns the conflict, if there is one. `secure` means TLS."""
+        if self._secure.setdefault(port, secure) is not secure:
+            return rejected("ProtocolConflict", f"others use this port with{'out' if secure else ''} TLS")
+        other = self._owners.setdefault((port, hostname), owner)
+        if other != owner:
+            return rejected("HostnameConflict", f"{other} has this port and hostname: give another hostname")
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,10 +109,12 @@ class Section:
     gateway: Name
     given: Object
     kinds: Sequence[Object]
-    """Of the routes that may use it."""
+    """The route kinds that may attach."""
     served: Listener | None
-    """None: it has a fault. A port that cannot be opened is none, because the gateway tries it again."""
+    """None if the listener is invalid. A port that cannot be opened leaves it set, because the gateway retries."""
     conditions: Sequence[Condition]
+    attached: set[Name] = field(default_factory=set)
+    """The HTTPRoutes that use the listener."""
 
     @property
     def works(self) -> bool:
@@ -93,15 +151,16 @@ def class_status(of: Object, objects: Objects, now: str) -> NewStatus:
 
 
 def _features(objects: Objects) -> Object:
-    """As the installed release of the Gateway API takes them. Some have no such field; the experimental channel of 1.0 and 1.1 has
-    strings there, and that of 1.0 only those that it knows."""
+    """`supportedFeatures` in the form that the installed Gateway API release accepts. Some releases lack the field. The
+    experimental channels of 1.0 and 1.1 take strings, and 1.0 only the ones it knows.
+    """
     definition = objects.get(Kind.DEFINITION, "", CLASSES)
     versions = () if definition is None else definition["spec"]["versions"]
     schema = next((each["schema"]["openAPIV3Schema"] for each in versions if each["name"] == "v1"), None)
-    field = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
-    if not field:
+    form = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
+    if not form:
         return {}
-    is_text, known = field["items"]["type"] == "string", field["items"].get("enum", FEATURES)
+    is_text, known = form["items"]["type"] == "string", form["items"].get("enum", FEATURES)
     return {"supportedFeatures": [each if is_text else {"name": each} for each in FEATURES if each in known]}
 
 
@@ -115,14 +174,12 @@ def sections(gateway: Object, objects: Objects, front: Front, ports: PortOwners,
 def _section(gateway: Object, given: Object, objects: Objects, front: Front, ports: PortOwners, keep: Keep) -> Section:
     owner = "/".join((*name_of(gateway), given["name"]))
     hostname, secure = given.get("hostname") or "", given["protocol"] == "HTTPS"
-    accepted, conflict = _accepted(gateway, given, front), ""
+    accepted, conflict = _accepted(gateway, given, front), None
     if accepted.holds:
         conflict = _mixture(gateway, given) or ports.take(front.ports[given["port"]], hostname, secure, owner)
     conflicted = Condition("Conflicted", False, "NoConflicts")
-    if conflict:
-        reason = "HostnameConflict" if "hostname" in conflict else "ProtocolConflict"
-        conflicted = Condition("Conflicted", True, reason, conflict)
-        accepted = Condition("Accepted", False, reason, conflict)
+    if conflict is not None:
+        accepted, conflicted = conflict, Condition("Conflicted", True, conflict.reason, conflict.message)
     kinds, resolved = _kinds(given)
     certificate = None
     if secure:
@@ -132,7 +189,7 @@ def _section(gateway: Object, given: Object, objects: Objects, front: Front, por
     if accepted.holds and (certificate is not None or not secure):
         served = listener(owner, front.ports[given["port"]], hostname, certificate)
     if accepted.holds and given["port"] in front.closed:
-        accepted = Condition("Accepted", False, "PortUnavailable", front.closed[given["port"]])
+        accepted = rejected("PortUnavailable", front.closed[given["port"]])
     why = "; ".join(each.message for each in (accepted, resolved) if not each.holds)
     programmed = Condition("Programmed", False, "Invalid", why)
     if served is not None and accepted.holds:
@@ -141,7 +198,7 @@ def _section(gateway: Object, given: Object, objects: Objects, front: Front, por
 
 
 def listener(name: str, port: int, hostname: str, certificate: Certificate | None) -> Listener:
-    """`hostname` may be "": all others."""
+    """An empty `hostname` matches all remaining hosts."""
     made = Listener(name=name, port=port, tls=certificate)
     return made.model_copy(update={"hostname": hostname})
 
@@ -149,31 +206,33 @@ def listener(name: str, port: int, hostname: str, certificate: Certificate | Non
 def _accepted(gateway: Object, given: Object, front: Front) -> Condition:
     port, protocol = given["port"], given["protocol"]
     if has_parameters(gateway):
-        return Condition("Accepted", False, "Invalid", NO_PARAMETERS)
+        return rejected("Invalid", NO_PARAMETERS)
     if protocol not in ("HTTP", "HTTPS"):
-        return Condition("Accepted", False, "UnsupportedProtocol", f"{protocol} is not supported: give HTTP or HTTPS")
+        return rejected("UnsupportedProtocol", f"{protocol} is not supported: give HTTP or HTTPS")
     if not front.exists:
         message = f"there is no Service {front.name}, which gateway.yaml names as the one before the gateway"
-        return Condition("Accepted", False, "PortUnavailable", message)
+        return rejected("PortUnavailable", message)
     if port not in front.ports:
         message = (
             f"Service {front.name}, which is before the gateway, needs a port {port} with a number as its targetPort"
         )
-        return Condition("Accepted", False, "PortUnavailable", message)
+        return rejected("PortUnavailable", message)
     if protocol == "HTTPS" and _wants_client_certificates(gateway, port):
-        # To serve it all the same would let everybody in.
+        # Serving it anyway would let everybody in.
         message = "certificates of clients (tls.frontend) are not supported here"
-        return Condition("Accepted", False, "UnsupportedValue", message)
-    return Condition("Accepted", True, "Accepted")
+        return rejected("UnsupportedValue", message)
+    return ACCEPTED
 
 
-def _mixture(gateway: Object, given: Object) -> str:
-    """Why a listener and others of its Gateway exclude each other; "" if they do not. None of them wins, as the Gateway API
-    demands: their order in the object means nothing."""
+def _mixture(gateway: Object, given: Object) -> Condition | None:
+    """The listener's conflict with others in its Gateway, if it has one. None of them wins, because the Gateway
+    API gives their order no meaning.
+    """
     protocols = {each["protocol"] for each in gateway["spec"]["listeners"] if each["port"] == given["port"]}
     if not protocols >= {"HTTP", "HTTPS"}:
-        return ""
-    return f"the Gateway wants HTTP and HTTPS on port {given['port']}: give one of them another port"
+        return None
+    detail = f"the Gateway wants HTTP and HTTPS on port {given['port']}: give one of them another port"
+    return rejected("ProtocolConflict", detail)
 
 
 def has_parameters(gateway: Object) -> bool:
@@ -188,29 +247,29 @@ def _wants_client_certificates(gateway: Object, port: int) -> bool:
 
 def _kinds(given: Object) -> tuple[Sequence[Object], Condition]:
     if given["protocol"] not in ("HTTP", "HTTPS"):
-        return [], Condition("ResolvedRefs", False, "InvalidRouteKinds", "no route can use this protocol")
+        return [], unresolved("InvalidRouteKinds", "no route can use this protocol")
     wanted = [{"group": GATEWAY_API, **each} for each in (given.get("allowedRoutes") or {}).get("kinds") or [ROUTE]]
     others = [each["kind"] for each in wanted if each != ROUTE]
     kinds = [ROUTE] if ROUTE in wanted else []
     if others:
         message = f"{', '.join(others)} cannot use this listener, only HTTPRoute"
-        return kinds, Condition("ResolvedRefs", False, "InvalidRouteKinds", message)
-    return kinds, Condition("ResolvedRefs", True, "ResolvedRefs")
+        return kinds, unresolved("InvalidRouteKinds", message)
+    return kinds, RESOLVED
 
 
 def _certificate(gateway: Object, given: Object, objects: Objects, keep: Keep) -> tuple[Certificate | None, Condition]:
     refs: Sequence[Object] = (given.get("tls") or {}).get("certificateRefs") or ()
     if len(refs) != 1 or refs[0].get("group") or refs[0].get("kind", "Secret") != "Secret":
-        return None, _unresolved("InvalidCertificateRef", "give one Secret in tls.certificateRefs")
+        return None, unresolved("InvalidCertificateRef", "give one Secret in tls.certificateRefs")
     own, name = name_of(gateway)[0], refs[0]["name"]
     namespace = refs[0].get("namespace") or own
     if not objects.may_refer((GATEWAY_API, "Gateway", own), "Secret", (namespace, name)):
         message = f"no ReferenceGrant in {namespace} lets Gateways of {own} name Secret {name}"
-        return None, _unresolved("RefNotPermitted", message)
+        return None, unresolved("RefNotPermitted", message)
     certificate, fault = certificate_of(objects, namespace, name, keep)
     if certificate is None:
-        return None, _unresolved("InvalidCertificateRef", fault)
-    return certificate, Condition("ResolvedRefs", True, "ResolvedRefs")
+        return None, unresolved("InvalidCertificateRef", fault)
+    return certificate, RESOLVED
 
 
 def certificate_of(objects: Objects, namespace: str, name: str, keep: Keep) -> tuple[Certificate | None, str]:
@@ -222,26 +281,19 @@ def certificate_of(objects: Objects, namespace: str, name: str, keep: Keep) -> t
     return found, "" if found else f"Secret {name} in {namespace} has no certificate with its key"
 
 
-def _unresolved(reason: str, message: str) -> Condition:
-    return Condition("ResolvedRefs", False, reason, message)
-
-
 # --- the status ------------------------------------------------------------------------------------------------------------
 
 
-def gateway_status(
-    of: Object, found: Sequence[Section], attached: Mapping[str, int], front: Front, now: str
-) -> NewStatus:
-    """`attached`: the name of a listener -> how many routes use it."""
+def gateway_status(of: Object, found: Sequence[Section], front: Front, now: str) -> NewStatus:
     bad = [each.given["name"] for each in found if not each.works]
-    accepted = Condition("Accepted", True, "Accepted")
+    accepted = ACCEPTED
     if bad:
         message = f"listeners with a fault: {', '.join(bad)}"
         accepted = Condition("Accepted", len(bad) < len(found), "ListenersNotValid", message)
     if has_parameters(of):
-        accepted = Condition("Accepted", False, "InvalidParameters", NO_PARAMETERS)
+        accepted = rejected("InvalidParameters", NO_PARAMETERS)
     programmed = Condition("Programmed", True, "Programmed")
-    # An entry without a value asks for any.
+    # An entry without a value accepts any address.
     asked = {each["value"] for each in of["spec"].get("addresses") or () if each.get("value")}
     others = asked - {value for _, value in front.addresses}
     if not accepted.holds:
@@ -257,7 +309,7 @@ def gateway_status(
         {
             "name": (name := each.given["name"]),
             "supportedKinds": list(each.kinds),
-            "attachedRoutes": attached.get(name, 0),
+            "attachedRoutes": len(each.attached),
             "conditions": as_status(each.conditions, of, before.get(name, ()), now),
         }
         for each in found

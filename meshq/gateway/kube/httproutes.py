@@ -1,19 +1,25 @@
-"""HTTPRoutes of Kubernetes as routes of this gateway. Their rules are written as in the gateway's own file, except for the
-backends."""
+"""Translates Kubernetes HTTPRoutes into routes of this gateway. Their rules have the same form as in the gateway's
+file, except for the backends.
+
+A Kubernetes Service stands for the mesh service of the same name. `group: meshq.io, kind: Service` names a mesh service
+directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
+"""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from pydantic import ValidationError
 
+from meshq.core.selectors import parse_address
 from meshq.gateway.config import HttpRoute, Rule
-from meshq.gateway.kube.backends import Backends, ReferenceFault
 from meshq.gateway.kube.gateways import Section
 from meshq.gateway.kube.objects import (
+    ACCEPTED,
     CONTROLLER,
     GATEWAY_API,
+    RESOLVED,
     Condition,
     Kind,
     Name,
@@ -22,28 +28,67 @@ from meshq.gateway.kube.objects import (
     Objects,
     as_status,
     name_of,
+    rejected,
+    unresolved,
 )
 from meshq.settings.yaml_file import Document
 
+MESH = "meshq.io"
 NOWHERE = "nowhere"
-"""Stands for a backend that there is not, until the rest of its rule has been read."""
+"""A placeholder for an unresolved backend while the rest of its rule is validated."""
 _PART = re.compile(r"([0-9]+)(h|ms|m|s)")
 _MS = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+
+
+Resolved = tuple[str | None, Condition | None]
+"""An address, and the condition if the reference is unresolved. A backend without an address answers 500."""
+
+
+class Backends:
+    """`services`: the names that the mesh knows."""
+
+    def __init__(self, objects: Objects, services: frozenset[str]) -> None:
+        self._objects = objects
+        self._services = services
+
+    def resolve(self, ref: Object, namespace: str) -> Resolved:
+        """`namespace` is the route's namespace."""
+        group, kind, name = ref.get("group") or "", ref.get("kind") or "Service", ref["name"]
+        if kind != "Service" or group not in ("", MESH):
+            given = f"{group}/{kind}" if group else kind
+            return None, unresolved("InvalidKind", f"{given} {name} is no backend for meshq: name a Service")
+        if group == "":
+            where = ref.get("namespace") or namespace
+            referrer = (GATEWAY_API, "HTTPRoute", namespace)
+            if not self._objects.may_refer(referrer, "Service", (where, name)):
+                message = f"no ReferenceGrant in {where} lets HTTPRoutes of {namespace} name Service {name}"
+                return None, unresolved("RefNotPermitted", message)
+            if self._objects.get(Kind.SERVICE, where, name) is None:
+                return None, unresolved("BackendNotFound", f"there is no Service {name} in {where}")
+        try:
+            service = parse_address(name).service
+        except ValueError as error:
+            return None, unresolved("BackendNotFound", f"{name} cannot be a service of the mesh: {error}")
+        if service in self._services:
+            return name, None
+        # Keep the address: the first instance may be starting, and requests then succeed without any object changing.
+        message = f"{service} is outside the mesh, which never had an instance of it: give its pods a sidecar"
+        return name, unresolved("BackendNotFound", message)
 
 
 class ReadRules(NamedTuple):
     served: Sequence[Rule]
     good: int
-    """How many of them are as they were given."""
+    """The number of valid rules."""
     bad: Sequence[str]
-    """What is wrong with the others."""
-    faults: Sequence[ReferenceFault]
-    """Of their references."""
+    """The faults of the invalid rules."""
+    faults: Sequence[Condition]
+    """One condition for each unresolved reference."""
 
 
 def read_rules(given: Sequence[Object], namespace: str, backends: Backends) -> ReadRules:
     """`given` are rules of an HTTPRoute."""
-    served, good, bad, faults = [], 0, [], list[ReferenceFault]()
+    served, good, bad, faults = [], 0, [], list[Condition]()
     for index, each in enumerate(given):
         try:
             served.append(_rule(each, namespace, backends, faults))
@@ -57,14 +102,15 @@ def read_rules(given: Sequence[Object], namespace: str, backends: Backends) -> R
 
 
 def _closed(given: Object) -> Iterator[Rule]:
-    """They take the rule's requests, and answer 500. Without them a more general rule could let these requests pass by a filter
-    that checks who sends them."""
+    """Rules that answer an invalid rule's requests with 500. Otherwise a more general rule could take these requests
+    and bypass an authentication filter.
+    """
     for match in given.get("matches") or [{}]:
         with suppress(ValidationError):
             yield Rule.model_validate({"matches": [match], "backendRefs": []})
 
 
-def _rule(given: Object, namespace: str, backends: Backends, faults: list[ReferenceFault]) -> Rule:
+def _rule(given: Object, namespace: str, backends: Backends, faults: list[Condition]) -> Rule:
     """Raises ValidationError."""
 
     def resolve(ref: Object) -> str | None:
@@ -90,8 +136,8 @@ def _rule(given: Object, namespace: str, backends: Backends, faults: list[Refere
     return rule.model_copy(update={"backend_refs": tuple(known)})
 
 
-def _filters(given: Sequence[Object], resolve: Any) -> Iterator[Object]:
-    """Without the mirrors that lead nowhere."""
+def _filters(given: Sequence[Object], resolve: Callable[[Object], str | None]) -> Iterator[Object]:
+    """Resolves the mirrors and drops those without a backend."""
     for each in given:
         mirror = each.get("requestMirror")
         if mirror is None:
@@ -108,23 +154,16 @@ def _duration(text: str) -> str:
 # --- where they are attached -------------------------------------------------------------------------------------------------
 
 
-class TranslatedRoute(NamedTuple):
-    route: HttpRoute | None
-    status: NewStatus
-    attached: Sequence[tuple[Name, str]]
-    """The Gateways and the names of their listeners."""
-
-
 def translate(
     given: Object, gateways: dict[Name, Sequence[Section]], objects: Objects, backends: Backends, now: str
-) -> TranslatedRoute:
-    """`gateways`: those that are ours."""
+) -> tuple[HttpRoute | None, NewStatus]:
+    """Also adds the route to `attached` of each listener that accepts it. `gateways` holds only our own Gateways."""
     namespace, name = name_of(given)
     hostnames = tuple(given["spec"].get("hostnames") or ())
     rules = read_rules(given["spec"].get("rules") or [{}], namespace, backends)
     present = (given.get("status") or {}).get("parents") or ()
     parents = [each for each in present if each["controllerName"] != CONTROLLER]
-    attached, listeners = set[tuple[Name, str]](), list[str]()
+    attached, listeners = list[Section](), list[str]()
     for ref in given["spec"].get("parentRefs") or ():
         gateway = ref.get("namespace") or namespace, ref["name"]
         if (ref.get("group", GATEWAY_API), ref.get("kind", "Gateway")) != (GATEWAY_API, "Gateway"):
@@ -133,9 +172,9 @@ def translate(
             continue
         found, accepted = _attach(ref, gateways[gateway], hostnames, namespace, objects)
         if found and not rules.good:
-            accepted = Condition("Accepted", False, "UnsupportedValue", "; ".join(rules.bad))
+            accepted = rejected("UnsupportedValue", "; ".join(rules.bad))
         if accepted.holds:
-            attached |= {(gateway, each.given["name"]) for each in found}
+            attached += found
         listeners += [each.served.name for each in found if each.served is not None]
         ours = (each for each in present if each["parentRef"] == ref and each["controllerName"] == CONTROLLER)
         before = next((each.get("conditions") or () for each in ours), ())
@@ -143,15 +182,15 @@ def translate(
         parents.append({"parentRef": ref, "controllerName": CONTROLLER, "conditions": conditions})
     route = None
     if listeners and rules.served:
-        name = f"{namespace}/{name}"
-        route = HttpRoute(name=name, hostnames=hostnames, listeners=tuple(listeners), rules=tuple(rules.served))
-    return TranslatedRoute(
-        route, NewStatus(Kind.HTTP_ROUTE, given, {"parents": _as_before(parents, present)}), list(attached)
-    )
+        shown = f"{namespace}/{name}"
+        route = HttpRoute(name=shown, hostnames=hostnames, listeners=tuple(listeners), rules=tuple(rules.served))
+    for section in attached:  # last, because a route that cannot be read must not count
+        section.attached.add((namespace, name))
+    return route, NewStatus(Kind.HTTP_ROUTE, given, {"parents": _as_before(parents, present)})
 
 
 def _as_before(parents: Sequence[Object], present: Sequence[Object]) -> Sequence[Object]:
-    """In the order of `present`: two controllers that each put their own last would write against each other for ever."""
+    """Keeps the order of `present`: two controllers that each put their own last would overwrite each other forever."""
     places = [(each["controllerName"], each["parentRef"]) for each in present]
 
     def place(each: Object) -> int:
@@ -165,9 +204,9 @@ def _conditions(accepted: Condition, rules: ReadRules) -> Iterator[Condition]:
     yield accepted
     if rules.faults:
         message = "; ".join(dict.fromkeys(each.message for each in rules.faults))
-        yield Condition("ResolvedRefs", False, rules.faults[0].reason, message)
+        yield unresolved(rules.faults[0].reason, message)
     else:
-        yield Condition("ResolvedRefs", True, "ResolvedRefs")
+        yield RESOLVED
     if accepted.holds and rules.bad:
         yield Condition("PartiallyInvalid", True, "UnsupportedValue", f"Dropped Rule {'; '.join(rules.bad)}")
 
@@ -182,11 +221,11 @@ def _attach(
         if ref.get("sectionName") in (None, each.given["name"]) and ref.get("port") in (None, each.given["port"])
     ]
     if not named:
-        return [], Condition("Accepted", False, "NoMatchingParent", "the Gateway has no such listener")
+        return [], rejected("NoMatchingParent", "the Gateway has no such listener")
     allowed = [each for each in named if each.lets(namespace, objects.labels(namespace))]
     if not allowed:
         message = f"the allowedRoutes of the listener leave out HTTPRoutes of {namespace}"
-        return [], Condition("Accepted", False, "NotAllowedByListeners", message)
+        return [], rejected("NotAllowedByListeners", message)
     found = [
         each
         for each in allowed
@@ -194,12 +233,12 @@ def _attach(
     ]
     if not found:
         message = "no host fits both the route and the listener"
-        return [], Condition("Accepted", False, "NoMatchingListenerHostname", message)
-    return found, Condition("Accepted", True, "Accepted")
+        return [], rejected("NoMatchingListenerHostname", message)
+    return found, ACCEPTED
 
 
 def _overlap(one: str, other: str) -> bool:
-    """Whether a host can fit both. "" fits all."""
+    """Whether some host matches both patterns. "" matches every host."""
     if not one or not other or one == other:
         return True
     return (one.startswith("*") and other.endswith(one[1:])) or (other.startswith("*") and one.endswith(other[1:]))

@@ -1,32 +1,23 @@
-"""Ingresses of Kubernetes as listeners and routes of this gateway: HTTP on port 80, HTTPS on port 443."""
+"""Translates Kubernetes Ingresses into listeners and routes of this gateway: HTTP on port 80, HTTPS on port 443."""
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from meshq.gateway.config import Certificate, HttpRoute, Listener
-from meshq.gateway.kube.backends import Backends
-from meshq.gateway.kube.front import Front, PortOwners
-from meshq.gateway.kube.gateways import Keep, certificate_of, listener
-from meshq.gateway.kube.httproutes import read_rules
+from meshq.gateway.kube.gateways import Front, Keep, PortOwners, certificate_of, listener
+from meshq.gateway.kube.httproutes import Backends, read_rules
 from meshq.gateway.kube.objects import CLASS, Kind, NewStatus, Object, Objects, Warned, name_of
 
 HTTP, HTTPS = 80, 443
 OWNER = "ingress"
-"""All Ingresses together have a port and a hostname."""
+"""All Ingresses count as one owner of ports and hostnames."""
 
 
 def our_ingresses(objects: Objects) -> Sequence[Object]:
     return [each for each in objects.all(Kind.INGRESS) if each["spec"].get("ingressClassName") == CLASS]
 
 
-class TranslatedIngress(NamedTuple):
-    routes: Sequence[HttpRoute]
-    status: NewStatus
-    warned: Sequence[Warned]
-
-
 class Ingresses:
-    """`ports`: those that older Gateways have left."""
+    """`ports` is shared with the Gateways, so that the older object wins a conflict."""
 
     def __init__(self, objects: Objects, front: Front, ports: PortOwners, keep: Keep, backends: Backends) -> None:
         self._objects = objects
@@ -36,15 +27,18 @@ class Ingresses:
         self._backends = backends
         self.listeners: dict[str, Listener] = {}
         """By name. Ingresses share them."""
+        self.routes: list[HttpRoute] = []
+        self.statuses: list[NewStatus] = []
+        self.warned: list[Warned] = []
 
-    def translate(self, given: Object) -> TranslatedIngress:
+    def add(self, given: Object) -> None:
         namespace, name = name_of(given)
         spec, faults = given["spec"], list[str]()
         paths: dict[str, list[Object]] = {}
         for each in spec.get("rules") or ():
             paths.setdefault(each.get("host") or "", []).extend((each.get("http") or {}).get("paths") or ())
         if spec.get("defaultBackend"):
-            # It also gets the requests for the other hosts that fit no path.
+            # The default backend also gets the requests for named hosts that match no path.
             last = {"path": "/", "backend": spec["defaultBackend"]}
             paths = {host: [*found, last] for host, found in {"": [], **paths}.items()}
         routes = []
@@ -64,11 +58,13 @@ class Ingresses:
                 )
                 routes.append(made)
         addresses = [{"ip" if kind == "IPAddress" else "hostname": value} for kind, value in self._front.addresses]
-        status = NewStatus(Kind.INGRESS, given, {"loadBalancer": {"ingress": addresses} if addresses else None})
-        return TranslatedIngress(routes, status, [Warned(given, each) for each in dict.fromkeys(faults)])
+        status = {"loadBalancer": {"ingress": addresses} if addresses else None}
+        self.routes += routes
+        self.statuses.append(NewStatus(Kind.INGRESS, given, status))
+        self.warned += [Warned(given, each) for each in dict.fromkeys(faults)]
 
     def _listen(self, port: int, host: str, certificate: Certificate | None, faults: list[str]) -> str:
-        """The name of the listener, "" if there can be none. The first certificate for a host is for all its Ingresses."""
+        """The listener's name; "" if there can be none. A host's first certificate serves all its Ingresses."""
         name = f"{OWNER}:{port}:{host}"
         if port in self._front.closed:
             faults.append(f"port {port}: {self._front.closed[port]}")
@@ -77,16 +73,16 @@ class Ingresses:
         if port not in self._front.ports:
             faults.append(f"Service {self._front.name}, which is before the gateway, has no port {port}")
             return ""
-        fault = self._ports.take(self._front.ports[port], host, certificate is not None, OWNER)
-        if fault:
-            faults.append(f"port {port}: {fault}")
+        conflict = self._ports.take(self._front.ports[port], host, certificate is not None, OWNER)
+        if conflict is not None:
+            faults.append(f"port {port}: {conflict.message}")
             return ""
         self.listeners[name] = listener(name, self._front.ports[port], host, certificate)
         return name
 
 
 def _rule(path: Object) -> Object:
-    """As an HTTPRoute has it. `ImplementationSpecific` means a prefix here."""
+    """An Ingress path as an HTTPRoute rule. `ImplementationSpecific` is treated as a prefix."""
     kind = "Exact" if path.get("pathType") == "Exact" else "PathPrefix"
     backend = path["backend"]
     resource = backend.get("resource")

@@ -1,5 +1,4 @@
-"""Objects of Kubernetes as its API writes them in JSON: which kinds matter to a gateway, which object may refer to which,
-and how conditions are written into a status."""
+"""Kubernetes objects as JSON: the kinds that a gateway reads, cross-namespace references, and status conditions."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
@@ -10,18 +9,18 @@ Name = tuple[str, str]
 """The namespace ("" for an object without one) and the name."""
 
 CONTROLLER = "meshq.io/gateway"
-"""`controllerName` of the GatewayClasses that are ours."""
+"""The `controllerName` of our GatewayClasses."""
 CLASS = "meshq"
-"""`ingressClassName` of the Ingresses that are ours."""
+"""The `ingressClassName` of our Ingresses."""
 GATEWAY_API = "gateway.networking.k8s.io"
 CLASSES = f"gatewayclasses.{GATEWAY_API}"
-"""The definition of what a GatewayClass may have, which differs between releases of the Gateway API."""
+"""The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
 MAX_MESSAGE = 1000
 """Characters of a message in a status."""
 
 
 class Kind(Enum):
-    """Where the API has all objects of a kind."""
+    """Each value is the API path that lists the objects of that kind."""
 
     DEFINITION = f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions?fieldSelector=metadata.name%3D{CLASSES}"
     GATEWAY_CLASS = f"/apis/{GATEWAY_API}/v1/gatewayclasses"
@@ -34,7 +33,7 @@ class Kind(Enum):
     SECRET = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io/tls"
 
     def path(self, name: Name) -> str:
-        """Where the API has one of them."""
+        """The API path of one object."""
         folder, _, plural = self.value.partition("?")[0].rpartition("/")
         namespace = f"/namespaces/{name[0]}" if name[0] else ""
         return f"{folder}{namespace}/{plural}/{name[1]}"
@@ -50,7 +49,7 @@ def age(each: Object) -> tuple[str, Name]:
 
 
 class Objects:
-    """All of one moment."""
+    """A snapshot of all objects."""
 
     def __init__(self, found: Mapping[Kind, Mapping[Name, Object]]) -> None:
         """`found` has only kinds that are installed."""
@@ -65,12 +64,13 @@ class Objects:
         return self._found.get(kind, {}).get((namespace, name))
 
     def depend_on(self, kind: Kind, name: Name) -> bool:
-        """Whether a change of that object can change what was made of these. A cluster has many Services, Secrets and
-        Namespaces that none of the others names."""
+        """Whether a change to this object can affect the translation. Services, Secrets and Namespaces are many, so
+        they count only if they were looked up.
+        """
         return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._asked_for
 
     def all(self, kind: Kind) -> Sequence[Object]:
-        """The oldest first: where two want the same, it has the right to it."""
+        """Oldest first, because the older object wins a conflict."""
         return sorted(self._found.get(kind, {}).values(), key=age)
 
     def labels(self, namespace: str) -> Mapping[str, str]:
@@ -78,8 +78,9 @@ class Objects:
         return {} if found is None else found["metadata"].get("labels") or {}
 
     def may_refer(self, referrer: tuple[str, str, str], kind: str, to: Name) -> bool:
-        """Whether an object may name one of another namespace, which needs a ReferenceGrant there. `referrer` is the group,
-        the kind and the namespace of the object. `kind` is `Service` or `Secret`."""
+        """Whether an object may refer to `to`; across namespaces that needs a ReferenceGrant in the target's.
+        `referrer` is the object's (group, kind, namespace). `kind` is `Service` or `Secret`.
+        """
         group, referring, namespace = referrer
         if namespace == to[0]:
             return True
@@ -90,12 +91,12 @@ class Objects:
                 for each in grant["spec"]["to"]
             )
             for grant in self.all(Kind.REFERENCE_GRANT)
-            if name_of(grant)[0] == to[0] and "spec" in grant  # releases before 1.6 allow one without
+            if name_of(grant)[0] == to[0] and "spec" in grant  # `spec` is optional before release 1.6
         )
 
 
 def selects(selector: Object, labels: Mapping[str, str]) -> bool:
-    """Whether a label selector takes an object with these labels."""
+    """Whether a label selector matches these labels."""
     if any(labels.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
         return False
     return all(_fits(each, labels) for each in selector.get("matchExpressions") or ())
@@ -125,13 +126,26 @@ class Condition(NamedTuple):
     message: str = ""
 
 
+ACCEPTED = Condition("Accepted", True, "Accepted")
+RESOLVED = Condition("ResolvedRefs", True, "ResolvedRefs")
+
+
+def rejected(reason: str, message: str) -> Condition:
+    return Condition("Accepted", False, reason, message)
+
+
+def unresolved(reason: str, message: str) -> Condition:
+    return Condition("ResolvedRefs", False, reason, message)
+
+
 OURS = frozenset({"Accepted", "Conflicted", "PartiallyInvalid", "Programmed", "ResolvedRefs"})
 """The types of conditions that this gateway writes."""
 
 
 def as_status(found: Iterable[Condition], of: Object, before: Sequence[Object], now: str) -> list[Object]:
-    """`of` is the object that they are about, `before` are the conditions in its present status. One that still holds keeps
-    its time. Those of other programs stay: these would write them again, and so on for ever."""
+    """The conditions for the status of `of`, whose present conditions are `before`. An unchanged condition keeps its
+    transition time. Other controllers' conditions are kept, because those would rewrite them forever.
+    """
     times = {(each["type"], each["status"]): each["lastTransitionTime"] for each in before}
     generation = of["metadata"].get("generation", 0)
     own = [
@@ -149,7 +163,7 @@ def as_status(found: Iterable[Condition], of: Object, before: Sequence[Object], 
 
 
 class NewStatus(NamedTuple):
-    """What the object's status has to become."""
+    """The status that an object should have."""
 
     kind: Kind
     of: Object

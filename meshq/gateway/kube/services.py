@@ -1,30 +1,31 @@
-"""A Service for each Gateway, where `servicePerGateway` asks for it, so that each has an address of its own.
+"""One Service for each Gateway if `servicePerGateway` is set, so that each has its own address.
 
-These Services are made like the operator's, which lies beside them, and lead to the same pods. Each port of a Gateway leads to a
-port of the pods that no other Gateway has, and by it the gateway knows for whom a request is. Kubernetes keeps these numbers, as
-the Services' `targetPort`, so all replicas find the same."""
+These Services copy the operator's Service, share its namespace and select the same pods. Each Gateway port maps to a
+pod port of its own, which tells the gateway which Gateway a request is for. The mapping is stored in the Services'
+`targetPort`, so all replicas agree on it.
+"""
 
 import json
 import re
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
-from meshq.gateway.kube.front import Front, front
-from meshq.gateway.kube.gateways import has_parameters
+from meshq.gateway.kube.gateways import Front, front, has_parameters
 from meshq.gateway.kube.objects import CONTROLLER, Kind, Name, Object, Objects, name_of
 
 PORTS = range(10_000, 32_768)
-"""Of the pods, for Gateways. Systems take higher ones for outgoing connections."""
+"""The pod ports for Gateways, below the ephemeral range."""
 LABELS = {"app.kubernetes.io/managed-by": "meshq-gateway"}
 GATEWAY_NAME = "gateway.networking.k8s.io/gateway-name"
 """A label that the Gateway API demands."""
 OWNER = "meshq.io/gateway"
-"""The annotation that makes a Service one of these: its Gateway, as `namespace/name`."""
+"""The annotation that marks such a Service. Its value is the Gateway's `namespace/name`."""
 DIGEST = "meshq.io/digest"
-"""The annotation for what was last asked for. A Service is written only when that changes: other programs complete it, and would
-write against this one for ever."""
+"""The annotation with a digest of the last applied Service. A Service is written only when the digest changes: other
+controllers add to it, and they and this one would overwrite each other forever.
+"""
 _ITS_OWN = frozenset({"clusterIP", "clusterIPs", "externalIPs", "healthCheckNodePort", "loadBalancerIP", "ports"})
-"""What two Services cannot have alike."""
+"""The fields that cannot be copied from one Service to another."""
 
 
 class Services:
@@ -39,16 +40,16 @@ class Services:
         beside = (each for each in objects.all(Kind.SERVICE) if name_of(each)[0] == self._namespace)
         self._present = [each for each in beside if OWNER in _annotations(each)]
         self._names = {_annotations(each)[OWNER]: name_of(each)[1] for each in self._present}
-        """Gateway -> its Service, which keeps its name, and so its address, when the operator's gets another one."""
+        """Gateway -> the name of its Service, which keeps its name and address even if the operator's is renamed."""
         self._taken = set(front(pattern, self._pattern, {}).ports.values())
-        """Ports of the pods that have an owner."""
+        """The pod ports assigned so far."""
         self._used = self._taken.union(*(_targets(each).values() for each in self._present))
-        """These, and those that an owner may still ask for."""
+        """`_taken` plus the ports of existing Services, which their Gateways may still claim."""
         self.changed: list[Object] = []
         """Services that have to be made or changed."""
 
     def front(self, gateway: Object) -> Front:
-        """The oldest Gateway has to come first: it keeps its ports if two have the same."""
+        """Call for the oldest Gateway first: it keeps its pod ports in a conflict."""
         listeners = () if has_parameters(gateway) else gateway["spec"]["listeners"]
         ports = {each["port"] for each in listeners if each["protocol"] in ("HTTP", "HTTPS")}
         name = self._names.get("/".join(name_of(gateway))) or _service_name(self._prefix, name_of(gateway))
@@ -63,7 +64,7 @@ class Services:
         return front(f"{self._namespace}/{name}", shown, self._closed)
 
     def _lead(self, ports: set[int], before: Mapping[int, int]) -> Mapping[int, int]:
-        """A port of the Gateway -> one of the pods. When these run out, it is left out."""
+        """Gateway port -> pod port. A port is left out if no pod port is free."""
         found = {}
         for port in sorted(ports):
             target = before.get(port)
@@ -95,8 +96,9 @@ class Services:
 
     @property
     def needless(self) -> Sequence[Name]:
-        """Services whose Gateway is gone, or belongs to another controller now. Their addresses are lost with them, so there are
-        none while the API does not know what a Gateway is."""
+        """Services whose Gateway is gone or now belongs to another controller. Empty while the Gateway kind is not
+        installed, because deleting a Service loses its address.
+        """
         if not self._objects.know(Kind.GATEWAY):
             return []
         return [name_of(each) for each in self._present if not self._is_needed(each)]
@@ -119,7 +121,7 @@ def _targets(service: Object) -> Mapping[int, int]:
 
 
 def _service_name(prefix: str, gateway: Name) -> str:
-    """At most 63 characters, and another one for each Gateway."""
+    """A name of at most 63 characters that is unique to the Gateway."""
     digest = sha256("/".join(gateway).encode()).hexdigest()[:10]
     readable = re.sub("[^a-z0-9-]", "-", f"{prefix}-{gateway[1]}")[:52].rstrip("-")
     return f"{readable}-{digest}"

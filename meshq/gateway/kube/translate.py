@@ -1,16 +1,14 @@
-"""All objects of one moment as listeners and routes of this gateway, and what their statuses have to say."""
+"""Translates a snapshot of all objects into this gateway's listeners and routes, and into the objects' statuses."""
 
 import logging
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
 from meshq.gateway.config import FromKubernetes, HttpRoute, Listener
 from meshq.gateway.kube import gateways, httproutes, ingresses
-from meshq.gateway.kube.backends import Backends
-from meshq.gateway.kube.front import Front, PortOwners, front
-from meshq.gateway.kube.gateways import Keep, Section
+from meshq.gateway.kube.gateways import Front, Keep, PortOwners, Section, front
+from meshq.gateway.kube.httproutes import Backends
 from meshq.gateway.kube.objects import Kind, Name, NewStatus, Object, Objects, Warned, age, name_of
 from meshq.gateway.kube.services import Services
 
@@ -21,10 +19,10 @@ class Translated(NamedTuple):
     listeners: Sequence[Listener] = ()
     routes: Sequence[HttpRoute] = ()
     statuses: Sequence[NewStatus] = ()
-    """Those that change."""
+    """Only the statuses that change."""
     warned: Sequence[Warned] = ()
     services: Sequence[Object] = ()
-    """To be made or changed."""
+    """Services to create or update."""
     needless: Sequence[Name] = ()
     """Services to be deleted."""
 
@@ -37,8 +35,9 @@ def translate(
     keep: Keep,
     now: str,
 ) -> Translated:
-    """`services` are those of the mesh, and `closed` the ports that the gateway cannot open, and why. `now` as Kubernetes writes
-    times."""
+    """`services` names the mesh's services, `closed` maps the ports that cannot be opened to the reason, and `now` is
+    an RFC 3339 timestamp.
+    """
     service, ports = settings.service, PortOwners()
     common = front(service, objects.get(Kind.SERVICE, *service.split("/")), closed)
     own = Services(objects, service, closed) if settings.service_per_gateway else None
@@ -46,8 +45,7 @@ def translate(
     backends = Backends(objects, services)
     sections: dict[Name, Sequence[Section]] = {}
     shared = ingresses.Ingresses(objects, common, ports, keep, backends)
-    old: list[ingresses.TranslatedIngress] = []
-    # Nobody who comes later can take a port and a hostname from those who have them.
+    # Oldest first, so that a newer object cannot take over a port and hostname.
     for each in sorted([*gateways.our_gateways(objects), *ingresses.our_ingresses(objects)], key=age):
         with _apart(each):
             if "gatewayClassName" in each["spec"]:
@@ -55,8 +53,8 @@ def translate(
                 fronts[name] = common if own is None else own.front(each)
                 sections[name] = gateways.sections(each, objects, fronts[name], ports, keep)
             else:
-                old.append(shared.translate(each))
-    routes: list[httproutes.TranslatedRoute] = []
+                shared.add(each)
+    routes: list[tuple[HttpRoute | None, NewStatus]] = []
     for each in objects.all(Kind.HTTP_ROUTE):
         with _apart(each):
             routes.append(httproutes.translate(each, sections, objects, backends, now))
@@ -65,20 +63,18 @@ def translate(
     for each in gateways.our_classes(objects):
         with _apart(each):
             statuses.append(gateways.class_status(each, objects, now))
-    attached = Counter(each for route in routes for each in route.attached)
     for each in gateways.our_gateways(objects):
         name = name_of(each)
-        counts = {section: count for (owner, section), count in attached.items() if owner == name}
         if name in sections:
-            statuses.append(gateways.gateway_status(each, sections[name], counts, fronts[name], now))
-    statuses += [*(each.status for each in routes), *(each.status for each in old)]
+            statuses.append(gateways.gateway_status(each, sections[name], fronts[name], now))
+    statuses += [*(status for _, status in routes), *shared.statuses]
 
     served = (section.served for each in sections.values() for section in each)
     return Translated(
         [*(each for each in served if each is not None), *shared.listeners.values()],
-        [*(each.route for each in routes if each.route is not None), *(each for one in old for each in one.routes)],
+        [*(route for route, _ in routes if route is not None), *shared.routes],
         [each for each in statuses if each.is_new],
-        [each for one in old for each in one.warned],
+        shared.warned,
         () if own is None else own.changed,
         () if own is None else own.needless,
     )
@@ -86,8 +82,9 @@ def translate(
 
 @contextmanager
 def _apart(each: Object) -> Iterator[None]:
-    """An object that cannot be read is left out, and does not keep the others from being served. Other releases of the
-    Gateway API allow what this code does not know."""
+    """Logs and skips an unreadable object, so that the others are still served. Other Gateway API releases may allow
+    forms that this code does not know.
+    """
     try:
         yield
     except Exception:

@@ -1,26 +1,27 @@
-# What `helm install meshq` and `meshq install` take, with its defaults. values.schema.json says what each may be.
+# The values of `helm install meshq` and `meshq install`, with their defaults. values.schema.json has the allowed forms.
 
-# The mesh's name: the one that the Secrets of the services name too.
+# The mesh's name, which must match the one in the services' Secrets.
 mesh: default
 
 # --- the servers of the mesh ------------------------------------------------------------------------------------------------
 
 # RabbitMQ and Redis, as pods of this namespace reach them: amqp://user:password@rabbitmq.infra/default and
-# redis://user:password@redis.infra. "" where `secret` names them, or where they are brought along (at the end).
+# redis://user:password@redis.infra. "" if `secret` names them, or if the chart runs them (see the end of this file).
 brokerUrl: ""
 registryUrl: ""
 # RabbitMQ's management API. "": port 15672 of the broker's first host.
 managementUrl: ""
-# The operators' token: without one the control API refuses calls and changes. Such as `openssl rand -hex 32` prints.
+# The operators' token: without one the control API refuses calls and changes. Use `openssl rand -hex 32`.
 apiToken: ""
-# What the tokens of containers without a sidecar are made of, and the passwords of `meshq policy`. "": no such container can register.
+# The secret from which the passwords of `meshq policy` and the tokens of containers without a sidecar are derived.
+# "": no such container can register.
 controlSecret: ""
 # The name of a Secret in this namespace that has all of the above instead, as MESHQ_BROKER_URL, MESHQ_REGISTRY_URL,
 # MESHQ_MANAGEMENT_URL, MESHQ_API_TOKEN and MESHQ_CONTROL_SECRET. `meshq policy render` makes one that is called meshq-control, for a
 # management API on port 15672.
 secret: ""
-# The name of a Secret whose ca.crt signed the certificates of RabbitMQ and Redis, where they are not
-# of an authority that everybody knows. Sidecars need it too, as MESHQ_TLS_CA.
+# The name of a Secret whose ca.crt signed the certificates of RabbitMQ and Redis, if no public
+# authority did. Sidecars need it too, as MESHQ_TLS_CA.
 caSecret: ""
 
 # --- what runs --------------------------------------------------------------------------------------------------------------
@@ -32,11 +33,11 @@ sidecarImage: meshq-sidecar:0.1.0
 # Secrets for the registry of these images: [{name: registry}]. Pods with a sidecar need their own.
 imagePullSecrets: []
 
-# `meshq control`: the control API, which the command line asks. It also turns instances that vanished `down`.
+# `meshq control`: the control API, which the command line asks. It also marks vanished instances as `down`.
 control:
-  # Two, so that one is there while a node is emptied.
+  # Two, so that one stays up while a node is drained.
   replicas: 2
-  # More settings, as a container has them: [{name: MESHQ_LOG_LEVEL, value: debug}]
+  # More environment variables: [{name: MESHQ_LOG_LEVEL, value: debug}]
   env: []
   # No limit for the CPU: it slows answers down long before the node is busy.
   resources: {requests: {cpu: 50m, memory: 96Mi}, limits: {memory: 512Mi}}
@@ -56,7 +57,7 @@ webhook:
   enabled: true
   replicas: 2
   env: []
-  # What becomes of such a pod while no replica answers. Fail: it is made later, because without its sidecar it would be of no use.
+  # For new pods while no replica answers. Fail: the pod is created later, because it is useless without a sidecar.
   # Ignore: it starts without one. Pods without the label are never held up.
   failurePolicy: Fail
   # Seconds after which the webhook counts as not answering; it takes milliseconds.
@@ -92,20 +93,21 @@ networkPolicies: true
 
 # --- where and how it runs --------------------------------------------------------------------------------------------------
 
-# Labels of the nodes that all pods may run on, and taints that they do not mind.
+# The node selector and the tolerations of all pods.
 nodeSelector: {}
 tolerations: []
-# Of pods and of containers. On OpenShift leave runAsUser, runAsGroup and fsGroup out: {runAsUser: null, ...}.
+# The security contexts of pods and containers.
+# On OpenShift leave runAsUser, runAsGroup and fsGroup out: {runAsUser: null, ...}.
 podSecurityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 
 # --- servers that are brought along -----------------------------------------------------------------------------------------
 
-# For those who have none yet. Both keep their data when meshq is uninstalled. Services reach them as amqp://meshq-rabbitmq.meshq and
-# redis://meshq-redis.meshq (behind the dot: the namespace).
+# For clusters without RabbitMQ or Redis. Both keep their data when meshq is uninstalled. Services reach them as
+# amqp://meshq-rabbitmq.meshq and redis://meshq-redis.meshq (the part after the dot is the namespace).
 
-# The password of their administrator, who is called meshq-control on RabbitMQ: 16 letters or digits at least, such as `openssl rand -hex 16` prints. Keep it: RabbitMQ takes it
-# at its first start only.
+# The password of their administrator, who is called meshq-control on RabbitMQ: at least 16 letters or digits, such
+# as from `openssl rand -hex 16`. Keep it: RabbitMQ reads it at its first start only.
 password: ""
 
 # Three nodes of RabbitMQ, in the place of `brokerUrl`.
@@ -114,13 +116,13 @@ rabbitmq:
   # Whether RabbitMQ's cluster operator is installed and shall run them. Do not change it later: the queues would not move along.
   operator: false
   image: rabbitmq:4-management
-  # Of each node. The class "" is the usual one of the cluster.
+  # The disk of each node. The class "" is the cluster's default.
   storage: 20Gi
   storageClassName: ""
   # Leave the memory's request and limit the same: RabbitMQ stops publishers at a share of the limit.
   resources: {requests: {cpu: 500m, memory: 2Gi}, limits: {memory: 2Gi}}
 
-# One Redis, which writes all that it knows to its disk, in the place of `registryUrl`. No call waits for it while it is away.
+# One Redis, with its data on disk, in place of `registryUrl`. No call waits for it while it is down.
 redis:
   create: false
   image: redis:8

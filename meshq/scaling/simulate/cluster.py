@@ -1,7 +1,7 @@
-"""A simulated service that meshq scales by itself. It works on a trace from moment to moment.
+"""A discrete-event simulation of a service that meshq scales in direct mode.
 
-Messages wait in one queue, first in first out, and go to the replica that has had a free slot for longest. A replica works on `slots`
-messages at once. One that is to go takes nothing new, and ends after it has reported that its messages are done.
+Messages wait in one FIFO queue and go to the replica whose slot has been free the longest. A replica handles `slots`
+messages at once. A draining replica takes no new messages, and ends once it has reported that it is idle.
 """
 
 import math
@@ -17,12 +17,12 @@ LEAD_SPREAD = 0.35
 """The standard deviation of the logarithm of start-up leads, which are lognormal."""
 LEADS_KEPT = 50
 DRAINED_REPORTS = 2
-"""Idle reports of a draining replica before meshq believes them (meshq.scaling.direct.drains): the first may be older."""
+"""Idle reports that a draining replica must send (meshq.scaling.direct): the first may predate the drain command."""
 
 STARTING, READY, DRAINING, GONE = range(4)
 
 Message = tuple[float, ...]
-"""When it came into the queue, and its seconds of work."""
+"""Arrival time and service time, in seconds."""
 
 
 class SimulatedPod:
@@ -44,24 +44,22 @@ class SimulatedCluster:
         self._next = 0
         self._leads = Random(f"leads:{trace.name}:{seed}")
         self._events: list[tuple[float, int, Callable[..., None], Any, Any, float]] = []
-        """Time, a number that keeps the order, and a method with its arguments: a replica, a message, and the time of
-        planning."""
+        """A heap of (time, sequence number, method, replica, message, time of scheduling)."""
         self._number = 0
         self._free: deque[SimulatedPod] = deque()
-        """The replica of each free slot; those that are not ready any more are skipped."""
+        """One entry per free slot. Entries of replicas that are no longer ready are skipped."""
         self._ending: list[SimulatedPod] = []
         self.queue: deque[Message] = deque()
         self.pods: list[SimulatedPod] = []
-        """Without those that are to go, in the order in which they were ordered."""
+        """The starting and ready replicas, oldest first."""
         self.ordered = trace.replicas
         self.ready = 0
         self.in_flight = 0
-        self.published = 0
         self.done = 0
         self.busy = 0.0
         self.busy_squares = 0.0
         self.pod_seconds = 0.0
-        """Of the replicas that are gone."""
+        """The total lifetime of the replicas that have ended."""
         self.waits: list[float] = []
         """Seconds that each message waited before its work began."""
         self.leads: deque[float] = deque(maxlen=LEADS_KEPT)
@@ -71,7 +69,7 @@ class SimulatedCluster:
             self._open(pod, 0.0)
 
     def run_until(self, end: float) -> None:
-        """Everything that happens up to and at `end`."""
+        """Processes all events up to and including `end`."""
         arrivals, events = self._trace.arrivals, self._events
         count, index = len(arrivals), self._next
         while True:
@@ -81,7 +79,6 @@ class SimulatedCluster:
                     break
                 self.queue.append(arrivals[index])
                 index += 1
-                self.published += 1
                 self._hand_out(comes)
             elif events[0][0] > end:
                 break
@@ -102,7 +99,7 @@ class SimulatedCluster:
         self._plan(now + self._takes(message, now), self._finish, pod, message, now)
 
     def _takes(self, message: Message, now: float) -> float:
-        """Seconds of work, if it begins now."""
+        """The message's service time in seconds if it starts at `now`."""
         return message[1]
 
     def _plan(
@@ -170,7 +167,7 @@ class SimulatedCluster:
         self.pod_seconds += now - pod.ordered_at
 
     def report(self, now: float) -> None:
-        """Each replica says how busy it is. Idle ones that drain are gone after DRAINED_REPORTS."""
+        """Records each replica's load, and ends draining replicas after DRAINED_REPORTS idle reports."""
         for pod in self.pods:
             pod.reported = pod.in_flight
         for pod in [each for each in self._ending if not each.in_flight]:
@@ -179,7 +176,7 @@ class SimulatedCluster:
                 self._gone(pod, now)
 
     def close(self, now: float) -> None:
-        """The end of the trace. Messages that wait count as if their work began now."""
+        """Ends the trace. Messages that are still waiting count as if their work began now."""
         self.pod_seconds += sum(now - pod.ordered_at for pod in (*self.pods, *self._ending))
         self.waits += [now - message[0] for message in self.queue]
         self.waits += [

@@ -1,29 +1,30 @@
-"""Makes a trace from the counts of a live service, without I/O.
+"""Builds a trace from the counts of a live service. No I/O.
 
-The new messages between two looks follow from the messages that left and those that wait. They are spread over that
-time like a Poisson process. Messages that were there at the first look come then. Messages are taken in the order in
-which they came, so the measured work belongs to those that left. Each such group gets service times with its mean and
-variation (`service_times`). A message that fails and is tried again came twice. Every message in a trace was
-counted."""
+The number of arrivals between two looks follows from the messages that left and those still present. They are spread
+over the interval like a Poisson process; messages present at the first look arrive at that moment. Queues are FIFO, so
+the measured work belongs to the messages that left. Each such group gets service times with the measured mean and
+variation (`service_times`). A retried message counts as two arrivals. Every message in a trace was counted.
+"""
 
 import math
 import re
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from random import Random
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from meshq.core.scaling import policy as scaling_policy
-from meshq.core.scaling.values import DEFAULT_LEAD, EVERY, STALE_AFTER, ScalingPolicy
+from meshq.core.scaling.values import DEFAULT_LEAD, EVERY, STALE_AFTER
 from meshq.core.units import parse_timestamp
 from meshq.scaling.simulate.traces import MOST, Outage, Span, Trace
 
 CLOSE = 1e-9
-"""In proportion to the squared coefficient of variation."""
+"""Relative tolerance for the squared coefficient of variation."""
 MOST_HALVINGS = 60
 MOST_UNEVEN = 0.99
-"""In proportion to the largest variation of so many values, at which all but one would be 0."""
+"""A fraction of the largest variation that n values can have (n - 1, when all but one are 0)."""
 
 
 class Takes(NamedTuple):
@@ -35,7 +36,7 @@ class Takes(NamedTuple):
 
 class Counts(NamedTuple):
     arrived: float
-    """A counter: the messages that left, and those that are there."""
+    """A counter: the messages that have left plus those still present."""
     waiting: float
     in_flight: float
 
@@ -49,35 +50,21 @@ class Counts(NamedTuple):
 
 
 class RecordedWork(NamedTuple):
-    """The counters of all sidecars together. They may begin anew."""
+    """The summed counters of all sidecars. They may reset."""
 
     handled: float
     busy: float
     squares: float
-    """The sum of the squares of these times, s^2."""
+    """The sum of the squared service times, in s^2."""
 
 
 class Look(NamedTuple):
     at: float
-    """Seconds of one clock."""
+    """Seconds, on the same clock for all looks."""
     counts: Counts | None
     """None: unknown."""
     work: RecordedWork | None
     """None: unknown."""
-
-
-@dataclass(frozen=True, slots=True)
-class Recorded:
-    """The facts of a trace besides its messages."""
-
-    name: str
-    policy: ScalingPolicy
-    slots: int
-    replicas: int
-    """Ready at the first look."""
-    startup: float
-    takes: Takes | None
-    """How long messages took before, in case none is handled during the recording. None: unknown."""
 
 
 class _Came(NamedTuple):
@@ -87,7 +74,7 @@ class _Came(NamedTuple):
 
 
 class _Took(NamedTuple):
-    """Messages up to number `until`, in the order in which they came, after those of the group before."""
+    """The service times of the messages from the end of the previous group up to number `until`, in arrival order."""
 
     until: int
     takes: Takes
@@ -105,13 +92,13 @@ class Recording:
         self._outages: list[Span] = []
         self._came: list[_Came] = []
         self._owed = 0.0
-        """Messages that were counted twice, in the queue and as gone. So many of the next ones are not new."""
+        """Messages counted twice, as queued and as gone. They are subtracted from the next arrivals."""
         self._left = 0.0
         self._worked: RecordedWork | None = None
         """The sums at the end of the last group."""
         self._took: list[_Took] = []
         self._gone: deque[tuple[float, int]] = deque()
-        """How many messages had left at each look. The first look is at least STALE_AFTER old, once there is one."""
+        """How many messages had left at each look, back to the newest look that is at least STALE_AFTER old."""
 
     def take(self, look: Look) -> bool:
         """Returns False if the look is not newer than the last one."""
@@ -173,7 +160,7 @@ class Recording:
             self.messages += whole
 
     def _measure(self, counts: Counts, work: RecordedWork) -> None:
-        """The sums wait until the messages that they can belong to have left."""
+        """Assigns the reported work to a group, once there are messages that it can belong to."""
         before = self._worked
         if before is None or any(now < then for now, then in zip(work, before, strict=True)):
             self._worked = work
@@ -186,39 +173,33 @@ class Recording:
             self._worked = work
 
     def _until(self, number: int, counts: Counts) -> int:
-        """`number`, but not before messages that left long ago, of which no report will tell (they expired, or their
-        instance is gone), and not beyond those that were handed out."""
+        """Clamps `number`. The lower bound is the messages that left long ago and will never be reported (they expired,
+        or their instance is gone); the upper bound is the messages delivered so far.
+        """
         longest_ago, gone = self._gone[0]
         if self._gone[-1][0] - longest_ago < STALE_AFTER:
             gone = 0
         return min(max(number, gone), self.messages - round(counts.waiting))
 
-    def trace(self, recorded: Recorded) -> Trace | None:
-        """The same looks give the same trace. None if nobody knows how long messages take."""
-        if self._first is None or not (self._took or recorded.takes):
+    def trace(self, empty: Trace, usual: Takes | None) -> Trace | None:
+        """`empty` with the recorded messages and outages; None if no service time is known. `usual` applies if no
+        message was handled during the recording. The same looks give the same trace."""
+        if self._first is None or not (self._took or usual):
             return None
-        random = Random(f"recording:{recorded.name}")
+        random = Random(f"recording:{empty.name}")
         first = self._first
         times = [
             at - first
             for came in self._came
             for at in sorted(random.uniform(came.begins, came.ends) for _ in range(came.messages))
         ]
-        services = self._services(random, recorded.takes)
+        services = self._services(random, usual)
         arrivals = tuple((round(at, 4), round(takes, 5)) for at, takes in zip(times, services, strict=True))
-        return Trace(
-            recorded.name,
-            arrivals[:MOST],
-            lasts=max(1.0, math.ceil(self.seconds)),
-            slots=recorded.slots,
-            replicas=recorded.replicas,
-            policy=recorded.policy,
-            startup=recorded.startup,
-            outages=tuple(_outages(self._unknown(), first)),
-        )
+        outages = tuple(_outages(self._unknown(), first))
+        return replace(empty, arrivals=arrivals[:MOST], lasts=max(1.0, math.ceil(self.seconds)), outages=outages)
 
     def _services(self, random: Random, usual: Takes | None) -> list[float]:
-        """The last messages, which nobody has handled yet, take as long as those before them."""
+        """Messages that have not been handled yet get the service times of the last group."""
         found: list[float] = []
         for until, takes in self._took:
             found += service_times(random, until - len(found), takes)
@@ -238,19 +219,19 @@ def _takes(work: RecordedWork) -> Takes:
 
 
 def _outages(spans: list[Span], first: float) -> list[Outage]:
-    """To a tenth of a second of the trace."""
+    """Relative to the start of the trace, rounded to 0.1 s."""
     rounded = [Span(round(span.begins - first, 1), round(span.ends - first, 1)) for span in spans]
     return [Outage(span) for span in rounded if span.begins < span.ends]
 
 
 def service_times(random: Random, count: int, takes: Takes) -> list[float]:
-    """Seconds for each message: lognormal, with this mean and, as far as so many values can, this variation."""
+    """`count` lognormal service times in seconds, with the given mean and, as far as `count` allows, variation."""
     wanted = min(takes.variation, (count - 1) * MOST_UNEVEN)
     if wanted <= 0:
         return [takes.mean] * count
     normal = [random.gauss(0.0, 1.0) for _ in range(count)]
     values = _spread(normal, _deviation(normal, wanted))
-    factor = takes.mean / _mean(values)
+    factor = takes.mean / fmean(values)
     return [factor * value for value in values]
 
 
@@ -269,25 +250,22 @@ def _deviation(normal: Sequence[float], wanted: float) -> float:
 
 
 def _spread(normal: Sequence[float], deviation: float) -> list[float]:
-    """The largest value is 1, so that none is too large for a float."""
+    """Scaled so that the largest value is 1, to avoid overflow."""
     most = max(normal)
     return [math.exp(deviation * (each - most)) for each in normal]
 
 
-def _mean(values: Sequence[float]) -> float:
-    return math.fsum(values) / len(values)
-
-
 def _variation(values: Sequence[float]) -> float:
-    return math.fsum(value * value for value in values) / len(values) / _mean(values) ** 2 - 1
+    return fmean(value * value for value in values) / fmean(values) ** 2 - 1
 
 
 Row = Mapping[str, Any]
 
 
 def look_of(row: Row) -> Look:
-    """The time of a look is when the broker counted, or else when it was found not to. Raises ValueError if the row has
-    no counts, because the server's meshq is older."""
+    """The look is timed by the broker's count, or by the decision if there was no count. Raises ValueError if the row
+    has no `counts`, as from an older server.
+    """
     counts = row.get("counts")
     if counts is None:
         raise ValueError("its figures have no `counts`: meshq is an older version there")
@@ -297,29 +275,36 @@ def look_of(row: Row) -> Look:
     return Look(at, None if None in figures else Counts(*figures), None if None in work else RecordedWork(*work))
 
 
-def recorded(first: Row, last: Row) -> Recorded:
-    """From the first look, and the last one that knew what instances do; they may be the same."""
+def empty_trace(first: Row, last: Row) -> Trace:
+    """A trace of the service without messages. `first` is the first look, `last` the last one with reports from
+    instances. They may be the same."""
     terms = last["terms"]
     policy = scaling_policy.read_policy(
         {key: value for key, value in last["policy"].items() if key in scaling_policy.KEYS}
     )
-    mean = last["serviceSeconds"]
-    return Recorded(
+    return Trace(
         name=_name(first),
+        arrivals=(),
+        lasts=0.0,
         policy=policy,
         slots=max(1, round(terms.get("slots") or 1)),
         replicas=round(first["terms"].get("ready") or 0),
         startup=policy.lead or _startup(terms.get("leadSeconds")),
-        takes=None if mean is None else Takes(mean, terms.get("variation") or 0.0),
     )
 
 
+def usual_takes(row: Row) -> Takes | None:
+    """The service times that the scaling rule has measured so far; None if there are none."""
+    mean = row["serviceSeconds"]
+    return None if mean is None else Takes(mean, row["terms"].get("variation") or 0.0)
+
+
 def _startup(lead: float | None) -> float:
-    """A lead begins with the decision, which comes up to a look late."""
+    """A measured lead starts at the decision, which takes effect up to one look later."""
     return DEFAULT_LEAD if lead is None or lead <= EVERY else lead - EVERY
 
 
 def _name(row: Row) -> str:
-    """orders.v2-20261101-070000: the topic and the time, so that two recordings have two names."""
+    """The topic and the time, as in `orders.v2-20261101-070000`, so that each recording has its own name."""
     day, _, time = row["decidedAt"].partition("T")
     return f"{row['topic']}-{re.sub('[^0-9]', '', day)}-{re.sub('[^0-9]', '', time)[:6]}"

@@ -1,18 +1,20 @@
-"""Replays a trace: meshq scales a simulated service, second by second, by the figures that it would have."""
+"""Replays a trace: meshq scales a simulated service second by second, from the figures it would really see."""
 
+import itertools
+import math
+from collections.abc import Sequence
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.core.scaling import decide
 from meshq.core.scaling.memory import START
 from meshq.core.scaling.values import EVERY, Sample
 from meshq.scaling.simulate.cluster import SimulatedCluster
-from meshq.scaling.simulate.outcomes import Change, figures
 from meshq.scaling.simulate.traces import Trace
 
 LEAD_QUANTILE = 0.9
 NOISE = 0.1
-"""Measured busy times are wrong by up to this share."""
+"""The largest relative error of measured busy times."""
 NOT_COUNTED: dict[str, Any] = dict.fromkeys(("counted_at", "waiting", "in_flight", "done"))
 NOT_REPORTED: dict[str, Any] = dict.fromkeys(("reported_at", "slots", "busy", "busy_squares", "handled"))
 
@@ -46,7 +48,7 @@ class SimulatedRun:
             self._decide(second)
         cluster.run_until(self._trace.lasts)
         cluster.close(self._trace.lasts)
-        return figures(self._trace, cluster, self._changes)
+        return _figures(self._trace, cluster, self._changes)
 
     def _count(self, second: int) -> None:
         cluster = self._cluster
@@ -95,3 +97,59 @@ class SimulatedRun:
         if wanted is not None and wanted != self._cluster.ordered:
             self._cluster.scale(wanted, second)
             self._changes.append(Change(second, wanted))
+
+
+# --- the figures of a run ---------------------------------------------------------------------------------------------
+
+REVERSED_WITHIN = 600.0
+"""Seconds. A change in the other direction within this time of the last one is a reversal."""
+
+
+class Change(NamedTuple):
+    at: float
+    replicas: int
+
+
+def _figures(trace: Trace, cluster: SimulatedCluster, changes: Sequence[Change]) -> dict[str, Any]:
+    """The results of a closed cluster. `changes` starts with the initial replicas. `missed` is the percentage of
+    messages that waited longer than the target; `overBound` is `podSeconds` relative to replicas that are always busy
+    (None without work); `reversals` is per hour.
+    """
+    waits = sorted(cluster.waits)
+    bound = trace.work / trace.slots
+    return {
+        "missed": 100 * sum(wait > trace.policy.wait for wait in waits) / len(waits) if waits else 0.0,
+        "p50": _quantile(waits, 0.5),
+        "p99": _quantile(waits, 0.99),
+        "podSeconds": cluster.pod_seconds,
+        "overBound": cluster.pod_seconds / bound if bound else None,
+        "reversals": reversals(changes) * 3600 / trace.lasts,
+        "moved": sum(abs(now.replicas - last.replicas) for last, now in itertools.pairwise(changes)),
+        "coldStarts": sum(last.replicas == 0 for last in changes[:-1]),
+    }
+
+
+def reversals(changes: Sequence[Change]) -> int:
+    """Counts the changes of direction that come within REVERSED_WITHIN of the previous change."""
+    steps = [(now.at, now.replicas > before.replicas) for before, now in itertools.pairwise(changes)]
+    pairs = itertools.pairwise(steps)
+    return sum(up != last_up and at - last_at <= REVERSED_WITHIN for (last_at, last_up), (at, up) in pairs)
+
+
+def _quantile(ordered: Sequence[float], part: float) -> float:
+    """By the nearest-rank method."""
+    return ordered[max(0, math.ceil(part * len(ordered)) - 1)] if ordered else 0.0
+
+
+def about(trace: Trace) -> dict[str, Any]:
+    """The trace as JSON, without its messages."""
+    return {
+        "trace": trace.name,
+        "messages": len(trace.arrivals),
+        "lasts": round(trace.lasts, 1),
+        "service": round(trace.service, 3),
+        "slots": trace.slots,
+        "wait": trace.policy.wait,
+        "min": trace.policy.min,
+        "max": trace.policy.max,
+    }

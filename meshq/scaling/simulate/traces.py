@@ -4,7 +4,6 @@ A file begins with lines `# key: value` (KEYS), then `at,service`, then a line f
 came, from the start of the trace, and the seconds that an app worked on it. Lines that begin with `# note:` are for
 people."""
 
-import csv
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -15,18 +14,19 @@ from meshq.core.scaling import policy as scaling_policy
 from meshq.core.scaling.values import ScalingPolicy
 
 COLUMNS = ("at", "service")
+HEADING = ",".join(COLUMNS)
 MOST = 1_000_000
-"""In one trace."""
+"""The most messages in one trace."""
 TAIL = 60.0
 """Seconds that are replayed after the last message, if the file does not say how long the trace lasts."""
 
 
 class BadTrace(ValueError):
-    """Names the file, the line, and the right form."""
+    """The message names the file, the line and the expected form."""
 
 
 class Span(NamedTuple):
-    """Some seconds of a trace, without the last one."""
+    """A half-open interval of trace time, in seconds."""
 
     begins: float
     ends: float
@@ -38,14 +38,14 @@ class Span(NamedTuple):
 class Outage(NamedTuple):
     span: Span
     missing: bool = False
-    """The broker's answers look good but lack the figures (keda#7180); otherwise asking fails."""
+    """True: the broker answers, but without the figures (keda#7180). False: the request fails."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
     name: str
     arrivals: tuple[tuple[float, float], ...]
-    """When each message came, and the seconds that an app works on it, in order of time."""
+    """Each message's arrival time and service time in seconds, sorted by arrival."""
     lasts: float
     """Seconds that are replayed. At the end, waiting messages count with the time that they have waited."""
     slots: int = 1
@@ -66,7 +66,7 @@ class Trace:
 
     @property
     def service(self) -> float:
-        """Mean seconds of work in a message, for rules that must be tuned with it."""
+        """Mean seconds of work in a message."""
         return self.work / len(self.arrivals) if self.arrivals else 1.0
 
 
@@ -77,7 +77,7 @@ def read(file: Path) -> Trace:
     except OSError as error:
         raise BadTrace(f"{file} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise BadTrace(f"{file} is not a text file in UTF-8: byte {error.start} is not") from error
+        raise BadTrace(f"{file} is not a text file in UTF-8: byte {error.start} is invalid") from error
 
 
 def parse(lines: Iterable[str], name: str, source: str) -> Trace:
@@ -103,27 +103,23 @@ def _parsed(lines: Iterator[str], name: str) -> Trace:
     fields: dict[str, Any] = {"name": name}
     policy: dict[str, str] = {}
     outages: list[Outage] = []
-    heading = ""
-    for line in lines:
-        if not line.startswith("#"):
-            heading = line
-            break
+    while (line := next(lines, "")).startswith("#"):
         key, colon, text = (part.strip() for part in line.lstrip("# ").partition(":"))
         if not colon:
             raise ValueError(NO_KEY.format(line[:40]))
         if key in scaling_policy.KEYS:
             policy[key] = text
-            scaling_policy.read_policy({key: text}, _WIDEST)
+            scaling_policy.read_policy({key: text}, scaling_policy.ANY_MAX)
         elif key == "outage":
             outages.append(_outage(text))
         elif key in _FIELDS:
             fields[key] = _FIELDS[key](text)
         elif key != "note":
             raise ValueError(f"{key[:40]!r} is not known here; known are {', '.join(KEYS)}")
-    if not heading:
-        raise ValueError(f"the heading {','.join(COLUMNS)!r} is missing")
-    if tuple(part.strip() for part in heading.split(",")) != COLUMNS:
-        raise ValueError(f"{heading[:40]!r} is not the heading {','.join(COLUMNS)!r}")
+    if not line:
+        raise ValueError(f"the heading {HEADING!r} is missing")
+    if tuple(part.strip() for part in line.split(",")) != COLUMNS:
+        raise ValueError(f"{line[:40]!r} is not the heading {HEADING!r}")
     arrivals = _arrivals(lines)
     last = arrivals[-1][0] if arrivals else 0.0
     lasts = fields.setdefault("lasts", last + TAIL)
@@ -210,8 +206,6 @@ _FIELDS: dict[str, Callable[[str], Any]] = {
 KEYS = (*_FIELDS, *scaling_policy.KEYS, "outage", "note")
 """`outage` and `note` may occur several times. The keys of the scaling policy are written as in a route policy: `wait:
 10s`."""
-_WIDEST = ScalingPolicy(max=scaling_policy.MOST_REPLICAS)
-"""For one line of a policy, while the others are unknown."""
 
 
 def write(trace: Trace, file: Path) -> None:
@@ -220,6 +214,5 @@ def write(trace: Trace, file: Path) -> None:
     header += [("outage", f"{s.begins:g}-{s.ends:g}{' missing' if missing else ''}") for s, missing in trace.outages]
     with file.open("w", encoding="utf-8", newline="") as lines:
         lines.writelines(f"# {key}: {text}\n" for key, text in header)
-        writer = csv.writer(lines, lineterminator="\n")
-        writer.writerow(COLUMNS)
-        writer.writerows((f"{at:.4f}", f"{service:.5f}") for at, service in trace.arrivals)
+        lines.write(f"{HEADING}\n")
+        lines.writelines(f"{at:.4f},{service:.5f}\n" for at, service in trace.arrivals)

@@ -1,1 +1,1 @@
-"""The SDK's ways to its sidecar: the link, or HTTP."""
+"""The SDK's connections to its sidecar: the link, or HTTP."""

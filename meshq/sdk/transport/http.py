@@ -17,9 +17,9 @@ from meshq.sdk.transport.ways import NotSent, SidecarAddress, without_context
 
 OPEN_WITHIN = 5.0
 MOST = 200
-"""Connections at once; who comes then waits for one."""
+"""The most connections at once; further requests wait for one."""
 IDLE_MOST = 30.0
-"""Seconds after which a connection that was not used is not used again: the sidecar closes it after 60."""
+"""Seconds after which an idle connection is not reused: the sidecar closes it after 60."""
 CHUNK = 64 * 1024
 MAX_FIELD_BYTES = 128 * 1024
 
@@ -76,7 +76,7 @@ class HttpWay:
         try:
             return await self._new()
         except OSError as error:
-            self._closed = True  # the sidecar is gone: it is waited for anew
+            self._closed = True  # the sidecar is gone, so Transport waits for it again
             raise NotSent(str(error)) from error
 
     @property
@@ -101,7 +101,7 @@ class _Connection:
     async def open(cls, reach: SidecarAddress) -> "_Connection":
         try:
             async with asyncio.timeout(OPEN_WITHIN):
-                # With this limit asyncio never pauses reading. It would go on in the context of the call that reads, and keep that.
+                # With this limit asyncio never pauses reading. Resuming would capture the reading call's context.
                 opening = asyncio.open_connection(reach.host, reach.port, limit=MAX_BODY)
                 return cls(*await without_context(opening), reach)
         except TimeoutError:
@@ -124,7 +124,7 @@ class _Connection:
     async def ask(self, request: HttpRequest) -> HttpResponse:
         try:
             self._writer.write(self._written(request))
-            return await self._read()  # while it is being sent: one that is too large is answered before its end
+            return await self._read()  # without a drain: an oversized request is answered before it is fully sent
         except h11.LocalProtocolError as error:
             raise ValueError(f"the request cannot be sent: {error}") from error
         except (OSError, EOFError, h11.RemoteProtocolError) as error:

@@ -25,7 +25,8 @@ class HttpServing:
     def __init__(self, respond: Respond) -> None:
         self._respond = respond
         self._server: asyncio.Server | None = None
-        self._connections: set[asyncio.Task[None]] = set()
+        self._connections: dict[asyncio.Task[None], bool] = {}
+        """Each connection's task -> whether it is between requests, and so can be closed without loss."""
         self._closing = False
 
     async def listen(self, host: str, port: int) -> int:
@@ -34,11 +35,11 @@ class HttpServing:
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self, timeout: float) -> None:
-        """Take no new connection, answer what was asked, at most `timeout` seconds."""
+        """Stop accepting connections, and wait up to `timeout` seconds for open requests."""
         self._closing = True
         if self._server is not None:
             self._server.close()
-        busy = [task for task in self._connections if not getattr(task, "idle", False)]
+        busy = [task for task, idle in self._connections.items() if not idle]
         if busy:
             logger.info("waiting for %d requests to finish", len(busy))
             await asyncio.wait(busy, timeout=timeout)
@@ -47,52 +48,46 @@ class HttpServing:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._connections.add(task)
+        self._connections[task] = False
+        http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_FIELD_BYTES)
         try:
-            await _Connection(reader, writer, self._respond, lambda: self._closing).run()
+            while (request := await self._read(task, http, reader, writer)) is not None:
+                writer.write(self._written(http, await self._respond(request), request))
+                await writer.drain()
+                if http.our_state is not h11.DONE or http.their_state is not h11.DONE:
+                    break
+                http.start_next_cycle()
         except (OSError, EOFError, h11.RemoteProtocolError) as error:
             logger.debug("a connection ended: %s", error)
         except asyncio.CancelledError:
             pass
         finally:
-            self._connections.discard(task)
+            del self._connections[task]
             writer.transport.abort() if self._closing else writer.close()
 
-
-class _Connection:
-    def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, respond: Respond, closing: Callable[[], bool]
-    ) -> None:
-        self._reader = reader
-        self._writer = writer
-        self._respond = respond
-        self._closing = closing
-        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_FIELD_BYTES)
-
-    async def run(self) -> None:
-        while True:
-            request = await self._request()
-            if request is None:
-                return
-            await self._send(await self._respond(request), request)
-            if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
-                return
-            self._http.start_next_cycle()
-
-    async def _request(self) -> HttpRequest | None:
+    async def _read(
+        self,
+        task: "asyncio.Task[None]",
+        http: h11.Connection,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+    ) -> HttpRequest | None:
+        """The next request; None if the connection ends instead."""
         head: h11.Request | None = None
         body = bytearray()
         framed = False
         while True:
-            event: Any = self._http.next_event()
+            event: Any = http.next_event()
             if event is h11.NEED_DATA:
-                if self._http.they_are_waiting_for_100_continue:
-                    self._writer.write(self._http.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
-                self._idle(head is None)
+                if http.they_are_waiting_for_100_continue:
+                    writer.write(http.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
+                if head is None and self._closing:
+                    return None
+                self._connections[task] = head is None
                 async with asyncio.timeout(IDLE):
-                    data = await self._reader.read(CHUNK)
-                self._idle(False)
-                self._http.receive_data(data)
+                    data = await reader.read(CHUNK)
+                self._connections[task] = False
+                http.receive_data(data)
             elif isinstance(event, h11.Request):
                 head = event
                 framed = any(name in (b"content-length", b"transfer-encoding") for name, _ in event.headers)
@@ -107,27 +102,18 @@ class _Connection:
             else:  # the other end closed
                 return None
 
-    def _idle(self, idle: bool) -> None:
-        """Whether this connection waits for a request: then nothing is lost with it."""
-        if idle and self._closing():
-            raise EOFError("closing")
-        task: Any = asyncio.current_task()
-        task.idle = idle
-
-    async def _send(self, response: HttpResponse, request: HttpRequest) -> None:
+    def _written(self, http: h11.Connection, response: HttpResponse, request: HttpRequest) -> bytes:
         fields = [field for field in response.headers if field[0].lower() not in _FRAMING]
         has_body = response.status not in (204, 304)
         if has_body:
-            # Of an answer to HEAD, whose body is not there, the handler knows the length.
+            # The answer to a HEAD has no body, so its length comes from the handler.
             said = header(response.headers, b"content-length") if request.method == b"HEAD" else None
             fields.append((b"Content-Length", said or b"%d" % len(response.body)))
-        if self._closing():
+        if self._closing:
             fields.append((b"Connection", b"close"))
         try:
             head = h11.Response(status_code=response.status, headers=fields)
-            sent = written(self._http, head, response.body if has_body and request.method != b"HEAD" else None)
+            return written(http, head, response.body if has_body and request.method != b"HEAD" else None)
         except h11.LocalProtocolError as error:
             logger.error("the answer cannot be sent: %s", error)
             raise EOFError(str(error)) from error
-        self._writer.write(sent)
-        await self._writer.drain()

@@ -1,8 +1,8 @@
 """An event loop in a thread of its own, for code that blocks.
 
-Three things end such a thread without telling it. A forked process has its objects and not the thread: it starts another. A process that
-ends has it frozen before the last finalisers run: nothing may be waited for by then. And where gevent has replaced threads by greenlets,
-a loop in one would seem to run everywhere: it gets a real one.
+Three cases need care. A forked process inherits the objects but not the thread, so it starts another. At exit, Python
+freezes the thread before the last finalisers run, so they must not wait for it. And if gevent has replaced threads by
+greenlets, a loop in one would seem to run in all of them, so the loop gets a real thread.
 """
 
 import asyncio
@@ -23,11 +23,11 @@ from meshq.sdk.problem import closed
 T = TypeVar("T")
 
 FOR_THREAD = "for thread "
-"""With the thread's number, the name of a task that a thread waits for."""
+"""Followed by a thread's id, the name of a task that this thread waits for."""
 EVER = 10.0**6
-"""Seconds. To gevent a wait without an end is one that nobody ends, where no other greenlet is left."""
+"""Seconds, in place of no timeout: gevent takes an endless wait for a deadlock if no other greenlet is left."""
 UNWIND = 5.0
-"""Seconds for what is not waited for any more to let go of what it has."""
+"""Seconds that an interrupted call has to clean up."""
 
 
 def running_loop() -> AbstractEventLoop | None:
@@ -38,7 +38,7 @@ def running_loop() -> AbstractEventLoop | None:
 
 
 class LoopThread:
-    """A daemon thread, from its first use; or another's event loop, which runs already."""
+    """An event loop in a daemon thread that starts on first use; or the given `loop`, which is already running."""
 
     def __init__(self, loop: AbstractEventLoop | None = None) -> None:
         self._begin(loop)
@@ -46,7 +46,7 @@ class LoopThread:
 
     def _begin(self, loop: AbstractEventLoop | None) -> None:
         self._lock = threading.Lock()
-        """Held where something is given to the loop, and where the loop is taken away: nothing is given to one that has stopped."""
+        """Held to submit work and to take the loop away, so that nothing is submitted to a stopped loop."""
         self._loop = loop
         self._ended: threading.Event | None = None
 
@@ -55,12 +55,12 @@ class LoopThread:
         return self._ended is not None
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """What the coroutine returns or raises. The context variables of the caller are its too, so a call from inside a handler
-        inherits what that handles.
+        """Run the coroutine and return its result. It gets the caller's context variables, so a call from inside a
+        handler inherits from the handler's message.
 
         Raises:
-            RuntimeError: on the loop itself, which cannot wait for what it is to do.
-            MeshError: `unavailable`: it was stopped meanwhile, or the process ends.
+            RuntimeError: called on the loop itself, which would deadlock.
+            MeshError: `unavailable`: the loop was stopped meanwhile, or the process is exiting.
         """
         if self._loop is not None and running_loop() is self._loop:
             raise RuntimeError("this blocks, and was called on its own event loop: use a Mesh there, and await")
@@ -82,13 +82,13 @@ class LoopThread:
         except CancelledError:
             raise closed() from None
         except BaseException:
-            if not future.done():  # Ctrl-C: nobody waits for it any more
+            if not future.done():  # Ctrl-C: the caller has stopped waiting
                 future.cancel()
                 ended.wait(UNWIND)
             raise
 
     def stop(self) -> None:
-        """Whoever still waits for something gets MeshError `unavailable`."""
+        """Calls that are still waiting get MeshError `unavailable`."""
         with self._lock:
             if self._ended is None:
                 return
@@ -101,14 +101,14 @@ class LoopThread:
     def _started(self) -> AbstractEventLoop:
         if self._loop is None:
             self._ended = threading.Event()
-            # Without the caller's context, which the loop would keep: this object may be in it, and would never be forgotten.
+            # The loop would keep the caller's context, which may hold this object and keep it from being collected.
             self._loop = Context().run(_in_a_thread, self._ended)
-            self._forgotten = finalize(self, _end, self._loop)  # by who makes one for each request, and closes none
+            self._forgotten = finalize(self, _end, self._loop)  # for apps that never close their SyncMesh
             self._forgotten.atexit = False
         return self._loop
 
     def begin_anew(self) -> None:
-        """In a forked process: the loop and whatever it has are the parent's. Also its tasks: one that is finalised runs its end."""
+        """In a forked process: abandon the parent's loop and its tasks. A finalised task would run its cleanup code."""
         if self._loop is not None:
             keep_inherited(self._loop, asyncio.all_tasks(self._loop))
         if self._ended is not None:
@@ -137,11 +137,11 @@ def _in_a_thread(ended: threading.Event) -> AbstractEventLoop:
 
 
 CANCEL_AGAIN = 1.0
-"""Seconds until a task that waits for something though it was cancelled is cancelled once more."""
+"""Seconds before a cancelled task that is still running is cancelled again."""
 
 
 async def end_tasks(*tasks: "asyncio.Task[Any]") -> None:
-    """Cancel them until they have ended. A handler that is not async first waits for its thread."""
+    """Cancel the tasks until they have ended. The task of a handler that is not async first waits for its thread."""
     ended = asyncio.gather(*tasks, return_exceptions=True)
     while not ended.done():
         for task in tasks:
@@ -150,7 +150,7 @@ async def end_tasks(*tasks: "asyncio.Task[Any]") -> None:
 
 
 def _end(loop: AbstractEventLoop) -> None:
-    """Of such a thread; its connections are closed."""
+    """Stop a LoopThread's loop, after ending its tasks and closing its connections."""
 
     async def stop() -> None:
         await end_tasks(*(asyncio.all_tasks() - {asyncio.current_task()}))
@@ -166,16 +166,16 @@ _all: WeakSet[LoopThread] = WeakSet()
 
 
 def _begin_anew() -> None:
-    """In a forked process, before any other thread is there that could be doing the same."""
+    """Runs right after a fork, while no other thread can race with it."""
     for each in _all:
         each.begin_anew()
 
 
 os.register_at_fork(after_in_child=_begin_anew)
 _kept: list[object] = []
-"""Never finalised: their destructors would take descriptors out of an event loop's epoll, which is the parent's too."""
+"""Never finalised: their destructors would remove descriptors from an epoll that is shared with the parent."""
 
 
 def keep_inherited(*things: object) -> None:
-    """Let go of them without finalising them."""
+    """Keep objects that were inherited from the parent process from being finalised."""
     _kept.append(things)

@@ -1,5 +1,5 @@
-"""The ways to the sidecar, and the choice between them: the link if the sidecar offers it, otherwise HTTP. Requests and
-answers are the same.
+"""Chooses the connection to the sidecar: the link if the sidecar offers it, otherwise HTTP. Requests and answers are
+the same on both.
 
 A `Transport` belongs to one event loop. It opens when it is first used, waits for a sidecar that has not started yet,
 and opens again after the sidecar was restarted. MESHQ_URL, MESHQ_TOKEN and MESHQ_HEALTH_TIMEOUT say where the sidecar
@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 
 from meshq.core.errors import Code
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.names import show_server
 from meshq.core.units import parse_duration_ms
 from meshq.sdk.problem import closed, mesh_error, no_sidecar
 from meshq.sdk.times import Seconds, seconds
@@ -40,14 +41,13 @@ class SidecarAddress:
     host: str = "127.0.0.1"
     port: int = 3600
     token: str = ""
-    """Sent as Meshq-Token with everything."""
+    """Sent as Meshq-Token with every request."""
     health_timeout: float = 60.0
-    """Seconds to wait for a sidecar that does not answer yet. A pod's containers start in no order."""
+    """Seconds to wait for a sidecar that does not answer yet. A pod's containers start in any order."""
 
     @property
     def url(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"http://{host}:{self.port}"
+        return f"http://{show_server(self.host, self.port)}"
 
 
 def read_reach(
@@ -56,7 +56,7 @@ def read_reach(
     token: str | None = None,
     health_timeout: Seconds | None = None,
 ) -> SidecarAddress:
-    """What is given goes before the environment. Raises ValueError, which says what is wrong with which."""
+    """Arguments take precedence over the environment. Raises ValueError, which names the bad setting."""
     where = urlsplit(url or environment.get("MESHQ_URL") or USUAL_URL)
     try:
         port = where.port or 80
@@ -81,19 +81,19 @@ def read_reach(
 
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 2.0
-"""Seconds between two attempts to reach the sidecar; each pause twice the last, and +-50 %."""
+"""Seconds between attempts to reach the sidecar; each pause is twice the previous one, +-50 %."""
 
 SILENT = 3.0
-"""Seconds after which it is said that the sidecar is waited for: whoever starts an app by hand would else see nothing for a minute."""
+"""Seconds before the wait for the sidecar is logged. Otherwise an app started by hand would be silent for a minute."""
 
 
 class NotSent(Exception):
-    """It did not leave: the connection was gone (then the way is not usable any more, and asking on a new one is safe),
-    or had no room."""
+    """The request was not sent: the connection had no room, or was gone. In the second case `usable` is False, and the
+    request can safely be repeated on a new connection."""
 
 
 class NoLink(Exception):
-    """What answers there offers no link."""
+    """The server offers no link."""
 
 
 class SidecarConnection(Protocol):
@@ -109,18 +109,19 @@ class SidecarConnection(Protocol):
 
     @property
     def descriptors(self) -> list[int]:
-        """Of its sockets."""
+        """The file descriptors of its sockets."""
 
     async def close(self) -> None:
-        """What was asked is answered still, for a moment."""
+        """Open requests get a moment for their answers."""
 
 
 @types.coroutine
 def without_context(opening: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-    """Await `opening` without the caller's context variables. asyncio keeps the variables of whoever opens a connection until the
-    connection is closed, and with them all that they hold: a request of Flask, for instance, and the SyncMesh in its `g`.
+    """Await `opening` without the caller's context variables. asyncio keeps the opener's variables until the connection
+    is closed, and with them all that they hold: a Flask request, for instance, and the SyncMesh in its `g`.
 
-    This is no task: if the caller is cancelled just when a task has opened the connection, nobody closes it."""
+    A task would not do: if the caller were cancelled just after the task had opened the connection, the connection
+    would leak."""
     context = Context()
     resume: Callable[[], Any] = partial(opening.send, None)
     while True:
@@ -131,47 +132,43 @@ def without_context(opening: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
             return opened
         try:
             yield waits_for
-        except BaseException as error:  # noqa: BLE001 - it was thrown into this, and is for `opening`
+        except BaseException as error:  # noqa: BLE001 - thrown in by the task, and passed on to `opening`
             resume = partial(opening.throw, error)
         else:
             resume = partial(opening.send, None)
 
 
 class Transport:
-    """`link` and `http` make a new way of each kind; `wants_link` None: the link if it is offered."""
+    """`new_way` makes a connection: a link if it is given True, else one over HTTP. `wants_link` None: use the link if
+    it is offered."""
 
     def __init__(
-        self,
-        reach: SidecarAddress,
-        link: Callable[[], SidecarConnection],
-        http: Callable[[], SidecarConnection],
-        wants_link: bool | None = None,
+        self, reach: SidecarAddress, new_way: Callable[[bool], SidecarConnection], wants_link: bool | None = None
     ) -> None:
         self.users = 0
-        """How many `async with` use it."""
+        """The number of open `async with` blocks."""
         self._reach = reach
-        self._link = link
-        self._http = http
+        self._new_way = new_way
         self._wants_link = wants_link
         self._way: SidecarConnection | None = None
         self._past: SidecarConnection | None = None
-        """The one before it, of a sidecar that was leaving: what that was asked it answers still."""
+        """The previous connection, to a sidecar that was leaving and may still answer open requests."""
         self._opening = asyncio.Lock()
         self._closing = asyncio.Event()
         self._end: AsyncGenerator[None, None] | None = None
         self._silent = True
-        """Nothing was said yet of a sidecar that was never there."""
+        """True until a sidecar was reached or the wait for one was logged."""
         self._fault = "still connecting"
-        """Why the last attempt to reach it failed."""
+        """Why the last attempt to connect failed."""
 
     @property
     def way(self) -> SidecarConnection | None:
-        """The one that is open; None before the first use and while the sidecar is away."""
+        """The open connection; None before the first use and while the sidecar is away."""
         return self._way if self._way is not None and self._way.usable else None
 
     def let_go(self) -> None:
-        """In a forked process: /dev/null takes the place of its sockets, so that the other end notices when the parent
-        closes them."""
+        """In a forked process: replace the sockets by /dev/null, so that the sidecar notices when the parent closes
+        them."""
         for way in (self._past, self._way):
             for descriptor in () if way is None else way.descriptors:
                 null = os.open(os.devnull, os.O_RDWR)
@@ -179,9 +176,9 @@ class Transport:
                 os.close(null)
 
     async def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        """`timeout` is seconds, for the waiting until there is a sidecar as well. Raises MeshError: `unavailable` where
-        there is none within that and MESHQ_HEALTH_TIMEOUT, `deadline` where no answer came in time, `bad-gateway` where
-        the connection broke before it, `overloaded` where too much waits for the sidecar already."""
+        """`timeout` is in seconds, and includes the wait for a sidecar. Raises MeshError: `unavailable` if no sidecar
+        appears within `timeout` or MESHQ_HEALTH_TIMEOUT, `deadline` if no answer came in time, `bad-gateway` if the
+        connection broke before the answer, `overloaded` if too much is waiting for the sidecar."""
         loop = asyncio.get_running_loop()
         until = loop.time() + timeout
         while True:
@@ -193,8 +190,7 @@ class Transport:
                     raise mesh_error(Code.OVERLOADED, str(error)) from error
 
     async def open(self, within: float = math.inf) -> SidecarConnection:
-        """Reach the sidecar, as long as that takes, at most MESHQ_HEALTH_TIMEOUT and `within` seconds. Raises
-        MeshError."""
+        """Connect to the sidecar, trying for at most `within` seconds or MESHQ_HEALTH_TIMEOUT. Raises MeshError."""
         patience = min(within, self._reach.health_timeout)
         try:
             async with asyncio.timeout(patience), self._opening:
@@ -235,21 +231,21 @@ class Transport:
         raise closed()
 
     async def _opened(self) -> SidecarConnection:
-        """Raises OSError; NoLink where only that would do."""
+        """Raises OSError, or NoLink if the link is required and not offered."""
         if self._wants_link is not False:
-            way = self._link()
+            way = self._new_way(True)
             try:
                 await way.open()
                 return way
             except NoLink:
                 if self._wants_link:
                     raise
-        way = self._http()
+        way = self._new_way(False)
         await way.open()
         return way
 
     async def close(self) -> None:
-        """Whoever still waits for a sidecar gets MeshError `unavailable`."""
+        """Calls that are still waiting for a sidecar get MeshError `unavailable`."""
         self._closing.set()
         async with self._opening:
             ways = (self._past, self._way)
@@ -262,8 +258,8 @@ class Transport:
             await end.aclose()
 
     async def _with_the_loop(self) -> AsyncGenerator[None, None]:
-        """Suspended until the event loop ends: asyncio.run closes the generators that are open then, and this one
-        closes the connection. So nobody has to, and the same Mesh can be used in the next asyncio.run."""
+        """Closes the connection when the event loop ends, because asyncio.run then closes all open generators. So the
+        app need not close its Mesh, and can use it again in the next asyncio.run."""
         try:
             yield
         finally:

@@ -1,1 +1,1 @@
-"""Handlers of the SDK inside web frameworks, and web apps inside of a Service: ASGI and WSGI."""
+"""A service's handlers as an ASGI or WSGI application."""

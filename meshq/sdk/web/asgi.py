@@ -1,18 +1,18 @@
-"""The handlers of a service as an ASGI 3 application: to mount in FastAPI, Starlette or Django, or for an ASGI server."""
+"""The handlers of a service as an ASGI 3 application: to mount in FastAPI, Starlette or Django, or for an ASGI
+server."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 from meshq.core.http import HttpRequest, HttpResponse, header
 from meshq.sdk.bodies import MAX_BODY
+from meshq.sdk.operation import PATH_SAFE
 from meshq.sdk.problem import Problem
-from meshq.sdk.web.mounting import PATH_SAFE, below, fields, living, too_large
-
-if TYPE_CHECKING:
-    from meshq.sdk.served import ServedService
+from meshq.sdk.served import ServedService
+from meshq.sdk.web.mounting import below, fields, living, too_large
 
 logger = logging.getLogger(__name__)
 
@@ -22,21 +22,21 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
 
 class Gone(Exception):
-    """Whoever asked hung up."""
+    """The client hung up."""
 
 
 class Asgi:
-    """Made by `Service.asgi`. As the server's own application its lifespan is the service's; mounted in another one,
-    that calls `Service.subscribe(prefix)` in its own, and the service's `lifespan` is for it to enter."""
+    """Made by `Service.asgi`. As the server's own application, it runs the service's lifespan. If another application
+    mounts it, that one must enter the service's `lifespan` and call `Service.subscribe(prefix)`."""
 
-    def __init__(self, service: "ServedService") -> None:
+    def __init__(self, service: ServedService) -> None:
         self._service = service
 
     def __repr__(self) -> str:
         return f"<Asgi {self._service.name}>"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Raises ValueError for a connection that is neither `http` nor `lifespan`, as ASGI wants it."""
+        """Raises ValueError for a connection that is neither `http` nor `lifespan`, as ASGI requires."""
         if scope["type"] == "http":
             await self._answer(scope, receive, send)
         elif scope["type"] == "lifespan":
@@ -56,7 +56,7 @@ class Asgi:
         await send({"type": "http.response.body", "body": response.body})
 
     async def _unless_gone(self, request: HttpRequest, receive: Receive) -> HttpResponse:
-        """The handler's answer. Nobody waits for that of one whose caller hung up: it is cancelled. Raises Gone."""
+        """The handler's answer. If the client hangs up, the handler is cancelled. Raises Gone."""
         loop = asyncio.get_running_loop()
         handling = loop.create_task(self._service.respond(request))
         leaving = loop.create_task(_disconnected(receive))
@@ -106,7 +106,7 @@ def _target(scope: Scope) -> bytes:
     path: str = scope["path"]
     raw: bytes = scope.get("raw_path") or quote(path, PATH_SAFE).encode()
     root = scope.get("root_path", "").rstrip("/")
-    if root and (path == root or path.startswith(root + "/")):  # servers before ASGI said so leave it out of the path
+    if root and (path == root or path.startswith(root + "/")):  # older servers leave the root out of the path
         raw = below(raw, root)
     query: bytes = scope.get("query_string", b"")
     return raw + b"?" + query if query else raw

@@ -3,26 +3,21 @@ and the lifespan around the first and the last request."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 
 from meshq.core.errors import Code
 from meshq.core.http import Headers, HttpResponse, header
 from meshq.link.frames import UNHANDLED
 from meshq.sdk.bodies import MAX_BODY
 from meshq.sdk.problem import Problem
+from meshq.sdk.reply import WITHOUT_BODY
+from meshq.sdk.served import ServedService
 
-if TYPE_CHECKING:
-    from meshq.sdk.served import ServedService
-
-PATH_SAFE = "/!$&'()*+,;=:@~"
-"""What stands in a path as it is (RFC 3986 3.3)."""
-BODYLESS = frozenset({204, 304})
 _OF_THE_CONNECTION = frozenset({b"connection", b"transfer-encoding", UNHANDLED[0].lower()})
 
 
 def below(path: bytes, root: str) -> bytes:
-    """`path`, percent-encoded, from where `root` ends, which it begins with. Segments are counted and not compared,
-    because `root` is decoded.
+    """The part of `path` after `root`. Segments are counted and not compared, because `path` is percent-encoded and
+    `root` is not.
 
     >>> below(b"/m%65sh/orders/a%2Fb", "/mesh")
     b'/orders/a%2Fb'
@@ -35,11 +30,10 @@ def below(path: bytes, root: str) -> bytes:
 
 
 def fields(response: HttpResponse) -> Headers:
-    """Of the answer, its length among them."""
+    """The fields of the answer, with its Content-Length."""
     found = [field for field in response.headers if field[0].lower() not in _OF_THE_CONNECTION]
-    if (
-        response.status not in BODYLESS and header(found, b"content-length") is None
-    ):  # of a HEAD the handler's length is there
+    # The answer to a HEAD has its length already.
+    if response.status not in WITHOUT_BODY and header(found, b"content-length") is None:
         found.append((b"Content-Length", b"%d" % len(response.body)))
     return found
 
@@ -49,8 +43,8 @@ def too_large() -> Problem:
 
 
 @asynccontextmanager
-async def living(service: "ServedService") -> AsyncIterator[None]:
-    """From before the first request until after the last: the service's own lifespan; behind it the mesh is closed."""
+async def living(service: ServedService) -> AsyncIterator[None]:
+    """The service's own lifespan, around all requests. Afterwards the mesh is closed."""
     try:
         async with service.living():
             yield

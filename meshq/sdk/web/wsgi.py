@@ -13,20 +13,18 @@ from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from meshq.core.errors import Code
 from meshq.core.http import Headers, HttpRequest, HttpResponse
 from meshq.sdk.bodies import MAX_BODY
+from meshq.sdk.operation import PATH_SAFE
 from meshq.sdk.problem import Problem
+from meshq.sdk.served import ServedService
 from meshq.sdk.serving import THREADS
 from meshq.sdk.transport.loop_thread import LoopThread
-from meshq.sdk.web.mounting import PATH_SAFE, below, fields, living, too_large
-
-if TYPE_CHECKING:
-    from meshq.sdk.served import ServedService
-
+from meshq.sdk.web.mounting import below, fields, living, too_large
 
 logger = logging.getLogger(__name__)
 CHUNK = 64 * 1024
@@ -40,7 +38,7 @@ def root_of(environ: Environ) -> str:
 
 
 def request_of(environ: Environ) -> HttpRequest:
-    """Raises Problem for one that is not whole, or too large."""
+    """Raises Problem for a request that is incomplete or too large."""
     body = _body(environ)
     return HttpRequest(environ["REQUEST_METHOD"].encode("latin-1"), _target(environ), _headers(environ), body)
 
@@ -77,7 +75,7 @@ def _body(environ: Environ) -> bytes | None:
 
 
 def _read(stream: Any, most: int) -> bytes:
-    """`most` bytes, or fewer where it ends before."""
+    """Read `most` bytes, or fewer if the stream ends first."""
     body = bytearray()
     while len(body) < most and (chunk := stream.read(min(CHUNK, most - len(body)))):
         body += chunk
@@ -85,7 +83,7 @@ def _read(stream: Any, most: int) -> bytes:
 
 
 def _target(environ: Environ) -> bytes:
-    """WSGI decodes the path, so that `%2F` is a `/` there; many servers tell besides how it was."""
+    """WSGI decodes the path, so that `%2F` is a `/` there; many servers also give the original."""
     root = root_of(environ)
     path: bytes = environ.get("PATH_INFO", "").encode("latin-1")
     said = environ.get("RAW_URI") or environ.get("REQUEST_URI") or ""
@@ -107,7 +105,7 @@ def _headers(environ: Environ) -> Headers:
 
 
 LAST = 10.0
-"""Seconds that the service's lifespan has for its end, when the process ends."""
+"""Seconds that the service's lifespan has to shut down."""
 
 T = TypeVar("T")
 StartResponse = Callable[[str, list[tuple[str, str]]], object]
@@ -121,19 +119,19 @@ class Wsgi:
         app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/mesh": orders.wsgi()})
     """
 
-    def __init__(self, service: "ServedService") -> None:
+    def __init__(self, service: ServedService) -> None:
         self._service = service
         self._thread = LoopThread()
         self._subscribed = False
-        """By `subscribe`; forked processes need not do it again."""
-        # Of the thread's loop; nothing else touches it.
+        """`subscribe` was called; forked processes need not call it again."""
+        # Only the thread's loop uses this.
         self._life: _Life | None = None
 
     def __repr__(self) -> str:
         return f"<Wsgi {self._service.name}>"
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
-        """Raises what the service's lifespan raises when it begins."""
+        """An exception from the start of the service's lifespan propagates."""
         try:
             request, root = request_of(environ), root_of(environ)
             response = self._run(lambda: self._respond(request, root))
@@ -144,18 +142,18 @@ class Wsgi:
         return [response.body]
 
     def subscribe(self, prefix: str = "") -> None:
-        """Make the subscriptions now; else they are made when the first request comes, behind its back. `prefix` is
-        where this is mounted. Waits for a sidecar that is not there yet, at most MESHQ_HEALTH_TIMEOUT. Once does for
-        all processes that are forked from here.
+        """Make the subscriptions now; otherwise the first request makes them in the background. `prefix` is where this
+        application is mounted. Waits for the sidecar, at most MESHQ_HEALTH_TIMEOUT. One call covers all processes that
+        are forked later.
 
         Raises:
-            Problem: there is no sidecar; a subscription is refused.
+            Problem: there is no sidecar, or a subscription is refused.
         """
         self._run(lambda: self._service.subscribe(prefix))
         self._subscribed = True
 
     def close(self) -> None:
-        """End the service's lifespan, close the mesh, end the thread. A later request begins anew."""
+        """End the service's lifespan, close the mesh, end the thread. A later request starts them again."""
         atexit.unregister(self.close)
         if self._thread.running:
             self._thread.run(self._end)
@@ -174,7 +172,7 @@ class Wsgi:
 
     async def _begun(self) -> "_Life":
         loop = asyncio.get_running_loop()
-        if self._life is None or self._life.loop is not loop:  # the other one is a parent process's
+        if self._life is None or self._life.loop is not loop:  # another loop is the parent process's
             loop.set_default_executor(ThreadPoolExecutor(THREADS, "meshq-handler"))
             self._life = _Life(self._service, loop)
         life = self._life
@@ -194,10 +192,10 @@ class Wsgi:
 
 
 class _Life:
-    """Of a service on one loop: its lifespan, which one task enters and leaves, and its subscriptions. Neither has the context variables
-    of the request that came first."""
+    """A service's lifespan on one loop, which one task enters and leaves, and its subscriptions. Neither has the
+    context variables of the request that came first."""
 
-    def __init__(self, service: "ServedService", loop: AbstractEventLoop) -> None:
+    def __init__(self, service: ServedService, loop: AbstractEventLoop) -> None:
         self.loop = loop
         self.begun: asyncio.Future[None] = loop.create_future()
         self._service = service
@@ -217,7 +215,7 @@ class _Life:
                 self.begun.set_exception(error)
 
     def subscribe(self, prefix: str) -> None:
-        """Once, in the background. The log says why there are none."""
+        """Make the subscriptions once, in the background. A failure is logged."""
         if self._subscribing is None:
             self._subscribing = self.loop.create_task(self._service.subscribe(prefix), context=Context())
             self._subscribing.add_done_callback(self._subscribed)

@@ -1,11 +1,12 @@
-"""The access log (MESHQ_ACCESS_LOG): a line for each call and event of the app, and for each attempt at it."""
+"""The access log (MESHQ_ACCESS_LOG): a line for each call or event that the app sends, and for each attempt to deliver
+a message to the app."""
 
 import logging
 
 from meshq.core.journal import THEN, Sent, Tried
 
 logger = logging.getLogger("meshq.access")
-logger.setLevel(logging.INFO)  # whatever MESHQ_LOG_LEVEL is: it was asked for
+logger.setLevel(logging.INFO)  # MESHQ_LOG_LEVEL must not silence a log that was switched on
 
 
 def write(entry: Sent | Tried, *_: object) -> None:

@@ -19,11 +19,11 @@ Listen = Callable[[str, int], Awaitable[object]]
 
 
 class PortTaken(Exception):
-    """The sidecar cannot have one of its ports. The message says which setting changes the port."""
+    """The sidecar cannot open one of its ports. The message says which setting changes the port."""
 
 
 class SidecarPorts(Protocol):
-    """Where a sidecar listens. A gateway (meshq.gateway) has others than an app's sidecar."""
+    """Where a sidecar listens. A gateway (meshq.gateway) has other ports than an app's sidecar."""
 
     without_names: str
     """Why mesh DNS does not answer; "" if it does."""
@@ -94,7 +94,7 @@ async def _loopback(listen: Listen, port: int, setting: str) -> None:
 
 
 async def listen_at(listen: Listen, host: str, port: int, setting: str) -> None:
-    """`setting` changes the port. Raises PortTaken."""
+    """`setting` names the variable that sets the port, for the error message. Raises PortTaken."""
     try:
         await listen(host, port)
     except PermissionError as error:

@@ -4,7 +4,6 @@ The store is shared by all instances of the service. This sidecar tells it of ac
 so that no call waits for the store. While the store is away, the sidecar still knows its own calls."""
 
 import asyncio
-import json
 import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable
@@ -12,7 +11,7 @@ from itertools import islice
 from typing import Any
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import Carried, HttpResponse, conflict, method_not_allowed, problem
+from meshq.core.http import Carried, HttpResponse, as_json, conflict, method_not_allowed, problem
 from meshq.core.message import Fault, Response, decode, encode_fault, is_id
 from meshq.core.results import CANCELLED, as_result
 from meshq.core.views import timestamp
@@ -23,22 +22,20 @@ logger = logging.getLogger(__name__)
 
 PATH = b"/v1/requests/"
 MAX_UNTOLD = 100_000
-"""Calls that the store has not been told of. Beyond this number the oldest are forgotten."""
+"""The most calls that wait to be recorded in the store. Beyond this number the oldest are forgotten."""
 MAX_TOLD = 10_000
-"""Calls that the store was told of last. The sidecar remembers them, because a store can lose data."""
+"""How many recorded calls the sidecar still remembers, because a store can lose data."""
 KEPT = 14 * 24 * 3600.0
 """Seconds for which the store remembers a call without a result: longer than the longest delay and all retries."""
 MARK_EVERY = 0.05
 MARK_AGAIN = 1.0
-"""Seconds between two groups, and the same after the store was away."""
+"""Seconds between two groups: normally, and after the store was away."""
 LOOK_AGAIN = 0.1
 """Seconds after which the sidecar asks the store again for an unknown call, which another instance may just have
 accepted."""
 MARKED_AT_ONCE = 1000
 READ_AT_ONCE = 16
-"""Outcomes that the store is asked for at once. Each may have some megabytes, and in the gateway strangers ask for them."""
-
-_GONE = "Gone"
+"""The most concurrent reads of outcomes. Each may be megabytes large, and at a gateway outside clients ask for them."""
 
 
 class Requests:
@@ -121,7 +118,7 @@ class Requests:
             return _pending(ident, tried)
         self._told.pop(ident, None)
         if record.expired:
-            return problem(410, _GONE, "its result was kept for an hour and is deleted", Code.ANSWER_NOT_KEPT)
+            return problem(410, "Gone", "its result was kept for an hour and is deleted", Code.ANSWER_NOT_KEPT)
         if record.status is not None:
             return _not_kept(record.status)
         assert record.result is not None
@@ -191,7 +188,7 @@ def _stored(result: bytes) -> Response | Fault:
 def _answer(result: bytes) -> HttpResponse:
     message = _stored(result)
     if message.failed == CANCELLED:
-        response = problem(410, _GONE, "it was cancelled before it started")
+        response = problem(410, "Gone", "it was cancelled before it started")
         response.headers.append((b"Meshq-Request-Status", b"failed"))
         response.headers.append((b"Meshq-Request-Reason", CANCELLED.encode()))
         return response
@@ -212,12 +209,9 @@ def _pending(ident: str, tried: LastTry | None = None) -> HttpResponse:
     body: dict[str, Any] = {"id": ident, "status": "pending"}
     if tried is not None:
         body |= {"attempt": tried.attempt, "lastStatus": tried.status, "nextAt": timestamp(tried.next_ms)}
-    headers = [
-        (b"Content-Type", b"application/json"),
-        (b"Retry-After", b"1"),
-        (b"Meshq-Request-Status", b"pending"),
-    ]
-    return HttpResponse(202, headers, json.dumps(body).encode() + b"\n")
+    response = as_json(body, 202)
+    response.headers.extend([(b"Retry-After", b"1"), (b"Meshq-Request-Status", b"pending")])
+    return response
 
 
 def _unknown(ident: str) -> HttpResponse:

@@ -3,32 +3,34 @@ of port 3601: `/livez`, `/readyz`, `/drained`, `/metrics`, `/trace/<id>` and `/t
 
 import json
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass
 
-from meshq.core.errors import Code, Problem, Refused
-from meshq.core.http import Carried, HttpResponse, method_not_allowed, no_such_path
+from meshq.core.errors import Code, refuse
+from meshq.core.http import READS, Carried, HttpResponse, method_not_allowed, no_such_path, plain_text
 from meshq.link.frames import PATH as LINK
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
-from meshq.ports import Exchange
-from meshq_sidecar.api.tap import PATH as TAP
-from meshq_sidecar.api.trace import PATH as TRACE
+from meshq.ports import Exchange, HttpHandler
+from meshq_sidecar.api.questions import TAP, TRACE
+from meshq_sidecar.api.requests import PATH as REQUESTS
+from meshq_sidecar.api.services import PATH as SERVICES
+from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS
 
-SERVICES = b"/v1/services"
-REQUESTS = b"/v1/requests/"
-SUBSCRIPTIONS = b"/v1/subscriptions"
 SELF = b"/v1/self"
 
 Handler = Callable[[Exchange, Carried, bytes], None]
 """Answers a request. The arguments are the exchange, its split header fields, and its target with the query."""
 
-_READS = (b"GET", b"HEAD")
 _OWN_STATE = (SELF, SUBSCRIPTIONS, REQUESTS)
 """Paths with the sidecar's own state. Calls and events do not change it."""
 
 
-class Handlers(NamedTuple):
-    """When a handler is called, the right to change the sidecar and the methods of `/v1/self` have been checked."""
+@dataclass(kw_only=True)
+class OwnApi:
+    """Checks the right to change the sidecar, and the methods of `/v1/self`, `/v1/services` and `/v1/link`. Then calls
+    the handler of the path."""
 
+    has_token: bool
+    """Whether MESHQ_API_TOKEN is set. Then every request that arrives here has shown it."""
     requests: Handler
     publish: Handler
     subscriptions: Handler
@@ -40,39 +42,35 @@ class Handlers(NamedTuple):
     drain_wait: Handler
     link: Handler
 
-
-class OwnApi:
-    """`has_token`: MESHQ_API_TOKEN is set, and every request that arrives here has shown it."""
-
-    def __init__(self, handlers: Handlers, *, has_token: bool) -> None:
-        self._handlers = handlers
-        self._exact = {
-            SELF: ((*_READS, b"PATCH"), handlers.self_),
-            SELF + b"/pause": ((b"POST",), handlers.pause),
-            SELF + b"/resume": ((b"POST",), handlers.resume),
-            SELF + b"/drain": ((b"POST",), handlers.drain),
-            SELF + b"/drain/wait": (_READS, handlers.drain_wait),
-            LINK: ((b"GET",), handlers.link),
+    def __post_init__(self) -> None:
+        self._paths = {
+            SERVICES: (READS, self.services),
+            SELF: ((*READS, b"PATCH"), self.self_),
+            SELF + b"/pause": ((b"POST",), self.pause),
+            SELF + b"/resume": ((b"POST",), self.resume),
+            SELF + b"/drain": ((b"POST",), self.drain),
+            SELF + b"/drain/wait": (READS, self.drain_wait),
+            LINK: ((b"GET",), self.link),
         }
-        self._has_token = has_token
 
     def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
         """Raises Refused."""
         path = target.partition(b"?")[0]
-        handlers = self._handlers
-        if exchange.request.method not in _READS and path.startswith(_OWN_STATE):
-            check_may_change(carried, self._has_token)
+        if exchange.request.method not in READS and path.startswith(_OWN_STATE):
+            check_may_change(carried, self.has_token)
         if path.startswith(PUBLISH_PREFIX):
-            handlers.publish(exchange, carried, target)
+            self.publish(exchange, carried, target)
         elif path.startswith(REQUESTS):
-            handlers.requests(exchange, carried, target)
+            self.requests(exchange, carried, target)
         elif path == SUBSCRIPTIONS or path.startswith(SUBSCRIPTIONS + b"/"):
-            handlers.subscriptions(exchange, carried, target)
-        elif path == SERVICES or path.startswith(SERVICES + b"/"):
-            _if_method(_READS, exchange, handlers.services, carried, target)
-        elif path in self._exact:
-            methods, handler = self._exact[path]
-            _if_method(methods, exchange, handler, carried, target)
+            self.subscriptions(exchange, carried, target)
+        elif found := self._paths.get(SERVICES if path.startswith(SERVICES + b"/") else path):
+            methods, handler = found
+            if exchange.request.method in methods:
+                handler(exchange, carried, target)
+            else:
+                allowed = b", ".join(methods)
+                exchange.respond(method_not_allowed(allowed, f"this path takes only {allowed.decode()}"))
         else:
             exchange.respond(
                 no_such_path(
@@ -85,79 +83,55 @@ class OwnApi:
 def check_may_change(carried: Carried, has_token: bool) -> None:
     """A change needs a header that neither a web page nor a fetched URL can send. Raises Refused."""
     if not has_token and carried.control.get(b"meshq-api") != b"1":
-        raise Refused(
-            Problem(
-                Code.DENIED,
-                "this request changes the sidecar: send the header Meshq-Api: 1, which proves that it does not come from a web page",
-            )
+        raise refuse(
+            Code.DENIED,
+            "this request changes the sidecar: send the header Meshq-Api: 1, which proves that it does not come from a web page",
         )
-
-
-def _if_method(
-    methods: tuple[bytes, ...], exchange: Exchange, handler: Handler, carried: Carried, target: bytes
-) -> None:
-    if exchange.request.method in methods:
-        handler(exchange, carried, target)
-    else:
-        allowed = b", ".join(methods)
-        exchange.respond(method_not_allowed(allowed, f"this path takes only {allowed.decode()}"))
 
 
 Checks = Callable[[], dict[str, str]]
 """Name of a check -> what is wrong, or ""."""
 
 
+@dataclass
 class Admin:
     """The admin port. `when_drained(exchange)` answers once the sidecar is drained: the preStop hook of the app's
     container waits for that with an HTTP probe, because the app's image may have no program for it.
-    `trace(exchange)` answers what is under TRACE, `tap(exchange)` what is at TAP."""
+    `trace` answers `/trace/<id>`, and `tap` answers `/tap`."""
 
-    def __init__(
-        self,
-        checks: Checks,
-        metrics: Callable[[], bytes],
-        metrics_type: str,
-        when_drained: Callable[[Exchange], None],
-        trace: Callable[[Exchange], None],
-        tap: Callable[[Exchange], None],
-    ) -> None:
-        self._checks = checks
-        self._metrics = metrics
-        self._metrics_type = metrics_type.encode()
-        self._when_drained = when_drained
-        self._trace = trace
-        self._tap = tap
+    checks: Checks
+    metrics: Callable[[], bytes]
+    metrics_type: str
+    when_drained: HttpHandler
+    trace: HttpHandler
+    tap: HttpHandler
 
     def handle(self, exchange: Exchange) -> None:
         request = exchange.request
         path = request.target.partition(b"?")[0]
         if path not in (b"/livez", b"/readyz", b"/drained", b"/metrics", TAP) and not path.startswith(TRACE):
-            exchange.respond(_text(404, b"here are /livez, /readyz, /drained, /metrics, /tap and /trace/<id>\n"))
-        elif request.method not in (b"GET", b"HEAD"):
-            response = _text(405, b"read-only\n")
+            exchange.respond(plain_text(b"here are /livez, /readyz, /drained, /metrics, /tap and /trace/<id>\n", 404))
+        elif request.method not in READS:
+            response = plain_text(b"read-only\n", 405)
             response.headers.append((b"Allow", b"GET, HEAD"))
             exchange.respond(response)
         elif path == b"/livez":
-            exchange.respond(_text(200, b"ok\n"))
+            exchange.respond(plain_text(b"ok\n"))
         elif path == b"/readyz":
             exchange.respond(self._readyz())
         elif path == b"/drained":
-            self._when_drained(exchange)
+            self.when_drained(exchange)
         elif path.startswith(TRACE):
-            self._trace(exchange)
+            self.trace(exchange)
         elif path == TAP:
-            self._tap(exchange)
+            self.tap(exchange)
         else:
-            exchange.respond(HttpResponse(200, [(b"Content-Type", self._metrics_type)], self._metrics()))
+            exchange.respond(HttpResponse(200, [(b"Content-Type", self.metrics_type.encode())], self.metrics()))
 
     def _readyz(self) -> HttpResponse:
-        checks = self._checks()
+        checks = self.checks()
         ready = not any(checks.values())
         body = {"ready": ready, "checks": {name: fault or "ok" for name, fault in checks.items()}}
         return HttpResponse(
             200 if ready else 503, [(b"Content-Type", b"application/json")], json.dumps(body, indent=1).encode() + b"\n"
         )
-
-
-def _text(status: int, body: bytes) -> HttpResponse:
-    return HttpResponse(status, [(b"Content-Type", b"text/plain; charset=utf-8")], body)

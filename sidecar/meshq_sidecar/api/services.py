@@ -4,7 +4,7 @@ With `?index=<n>&wait=<duration>` a request waits until the picture's revision d
 queries. A waiting request costs a timer and no task."""
 
 import asyncio
-from urllib.parse import parse_qs
+from urllib.parse import parse_qsl
 
 from meshq.core import views
 from meshq.core.errors import Code, Problem, Refused, refuse
@@ -16,8 +16,7 @@ PATH = b"/v1/services"
 USUAL_WAIT = 300.0
 """Seconds, the same as Consul's."""
 MOST_WAITING = 200
-"""Each holds a connection, and the app needs connections for its calls."""
-OK = 200
+"""Each waiting request holds a connection, and the app needs connections for its calls."""
 
 
 class ServicesApi:
@@ -60,13 +59,12 @@ class ServicesApi:
         else:
             timer = asyncio.get_running_loop().call_later(seconds, self._answer, exchange)
             self._waiting[exchange] = name, timer
-            exchange.on_hangup(lambda: self._hung_up(exchange))
+            exchange.on_hangup(lambda: self._forget(exchange))
 
     def _wait(self, query: str) -> float:
         """Seconds that the request may wait. 0 if the picture has another revision than the client's, also an older
         one: the registry may have lost data. Raises Refused."""
-        given = {name: values[-1] for name, values in parse_qs(query).items()}
-        index, seconds = views.read_wait(given, USUAL_WAIT)
+        index, seconds = views.read_wait(dict(parse_qsl(query)), USUAL_WAIT)
         if index is not None and index < 0:
             raise refuse(Code.BAD_REQUEST, f"index: {index} is no revision; give that of Meshq-Index")
         return seconds if index == max(self._picture.revision, 0) > 0 else 0.0
@@ -79,9 +77,6 @@ class ServicesApi:
         name = self._forget(exchange)
         if name is not None:
             exchange.respond(self._read(name))
-
-    def _hung_up(self, exchange: Exchange) -> None:
-        self._forget(exchange)
 
     def _forget(self, exchange: Exchange) -> str | None:
         """The service that the request asks for. None if it was answered or its client hung up."""
@@ -99,7 +94,7 @@ class ServicesApi:
         shown = self._shown.get(name)
         if shown is None:
             shown = _response(picture, name)
-            if shown.status == OK:  # unknown names have no limit
+            if shown.status == 200:  # unknown names would grow the cache without bound
                 self._shown[name] = shown
         return shown._replace(headers=list(shown.headers))
 

@@ -1,4 +1,5 @@
-"""The state of a sidecar: the checks of /readyz, `/v1/self` and the gauges."""
+"""The state of a sidecar: the checks of /readyz, the gauges, and `/v1/self`, where the app also changes its metadata,
+its capacity and its own pause."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -6,16 +7,22 @@ from typing import Any, Protocol
 
 from meshq import __version__
 from meshq.core.delivery import Circuit
+from meshq.core.errors import Code, refuse, refusing
+from meshq.core.http import Carried, as_json
 from meshq.core.instances import Load
+from meshq.core.self_requests import parse_patch, parse_pause, patched
 from meshq.messaging.handover import Handover
 from meshq.messaging.waited import WaitedCalls
-from meshq.ports import Broker, Spool
+from meshq.ports import Broker, Exchange, Spool
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.drain import Drain
 from meshq_sidecar.inbound.received import Intake
 from meshq_sidecar.membership.health import AppHealth
+from meshq_sidecar.membership.pausing import Pausing
 from meshq_sidecar.membership.place import Membership
+from meshq_sidecar.membership.registration import Registration
+from meshq_sidecar.outbound.spooling import SpoolForwarder
 from meshq_sidecar.subscriptions.subscriptions import Subscriptions
 
 
@@ -48,6 +55,7 @@ class SidecarStatus:
     learned: Callable[[], int | None]
     subscriptions: Subscriptions
     spool: Spool | None
+    forwarder: SpoolForwarder | None
     dns: Callable[[], dict[str, Any]]
     dns_queries: Callable[[], Mapping[str, int]]
 
@@ -63,7 +71,7 @@ class SidecarStatus:
         return checks
 
     def as_json(self) -> dict[str, Any]:
-        priorities, spool = self.broker.priorities, self.spool
+        priorities, spool, forwarder = self.broker.priorities, self.spool, self.forwarder
         return {
             **self.membership.as_json(),
             "topics": list(self.topics) if self.serves() else [],
@@ -83,8 +91,8 @@ class SidecarStatus:
             "circuit": self.drain.work.queues.breaker.circuit.value,
             "subscriptions": len(self.subscriptions),
             "spool": None
-            if spool is None
-            else {"waiting": spool.waiting, "bytes": spool.bytes, "fault": spool.fault or "ok"},
+            if spool is None or forwarder is None
+            else {"waiting": spool.waiting, "bytes": spool.bytes, "fault": spool.fault or forwarder.fault or "ok"},
             "meshq": __version__,
         }
 
@@ -113,7 +121,7 @@ class SidecarStatus:
             "Whether this sidecar's knowledge of the mesh may be old",
             lambda: bool(pictures.fault) or pictures.picture.stale,
         )
-        gauge("service_panic", "Whether every instance of this service is unhealthy", lambda: membership.watching.panic)
+        gauge("service_panic", "Whether every instance of this service is unhealthy", lambda: membership.panic)
         gauge(
             "paused",
             "Whether this instance is paused, by itself or by an operator",
@@ -126,3 +134,49 @@ class SidecarStatus:
             gauge("spool_lost", "Messages lost to a damaged disk", lambda: spool.lost)
         to.counts("dns_queries", "Queries to mesh DNS by outcome", "result", self.dns_queries)
         to.info(version=__version__, service=self.settings.service, service_version=str(self.settings.service_version))
+
+
+@dataclass(eq=False)
+class SelfApi:
+    """OwnApi has checked the right to change the sidecar. `shown` returns the body of `/v1/self`. `limit` sets the
+    capacity (None: as in the settings), and may raise ValueError."""
+
+    shown: Callable[[], dict[str, Any]]
+    own_pause: Pausing
+    ordered_pause: Pausing
+    registration: Registration
+    limit: Callable[[int | None], None]
+
+    def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
+        """GET and PATCH. Raises Refused."""
+        if exchange.request.method == b"PATCH":
+            with refusing(Code.BAD_REQUEST):
+                self._patch(exchange.request.body)
+        exchange.respond(as_json(self.shown()))
+
+    def handle_pause(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
+        with refusing(Code.BAD_REQUEST):
+            wanted = parse_pause(exchange.request.body)
+        self.own_pause.begin(wanted.reason, wanted.for_ms)
+        exchange.respond(as_json(self.shown()))
+
+    def handle_resume(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
+        """Raises Refused while an operator's pause lasts."""
+        self.own_pause.lift()
+        if (order := self.ordered_pause.as_json()) is not None:
+            because = f" ({order['reason']})" if order["reason"] else ""
+            until = f"until {order['until']}" if order["until"] else "until an operator resumes it"
+            raise refuse(
+                Code.DENIED,
+                f"an operator paused this instance{because}, {until}; the app cannot end that pause, "
+                f"`meshq resume {self.registration.instance.id}` does",
+            )
+        exchange.respond(as_json(self.shown()))
+
+    def _patch(self, body: bytes | None) -> None:
+        """Changes everything or nothing. Raises ValueError."""
+        wanted = parse_patch(body)
+        metadata = patched(self.registration.instance.metadata, wanted.metadata)
+        if wanted.sets_capacity:
+            self.limit(wanted.capacity)
+        self.registration.describe(metadata)

@@ -1,10 +1,10 @@
-"""Answers on their way to their callers.
+"""Sends the answers to waited calls.
 
 Answers for one caller that are ready in the same turn of the event loop leave as one message, because the broker's work
-for each message limits the speed. A call is acknowledged after its answer was handed to the broker.
+per message limits the speed. A call is acknowledged after its answer was handed to the broker.
 
-Answers are kept while the broker is away. When a connection is lost, the latest answers are sent again, because they
-may not have arrived. A caller ignores a second answer."""
+Answers are kept while the broker is away. After a lost connection the latest answers are sent again, because they may
+not have arrived. A caller ignores a second answer."""
 
 import asyncio
 from collections import deque
@@ -17,26 +17,20 @@ from meshq.core.sizes import PACK_ANSWERS, groups, less
 from meshq.ports import Broker, BrokerState, Clock, Delivery, Metrics, Publication
 
 MAX_UNSENT = 1_000
-"""Messages that are kept while the broker is away. Further ones are dropped and counted."""
+"""The most messages kept while the broker is away. Further ones are dropped and counted."""
 AGAIN_SECONDS = 1.0
 AGAIN_BYTES = 8 * 2**20
-"""Answers from the last second before a connection was lost are sent again, but no more than so many bytes."""
-
-
-class _Answer(NamedTuple):
-    message_id: str
-    record: bytes
-    delivery: Delivery
+"""Answers from the last second before a lost connection are sent again, up to this many bytes."""
 
 
 class _Pack(NamedTuple):
     publication: Publication
-    deliveries: list[Delivery]
+    deliveries: tuple[Delivery, ...]
 
 
 class Replies:
-    """`emptied` is called when every answer has left. `denial` is as in settling.Settler. An answer without the right
-    to be sent is dropped, because each attempt would close the channel for all others."""
+    """`emptied` is called when every answer has left. `denial` is as in settling.Settler. An answer that this service
+    may not send is dropped, because each attempt would close the channel for all others."""
 
     def __init__(
         self,
@@ -51,8 +45,8 @@ class Replies:
         self._metrics = metrics
         self._emptied = emptied
         self._denial = denial
-        self._turn: dict[str, list[_Answer]] = {}
-        """Reply address -> answers of this turn of the event loop."""
+        self._turn: dict[str, list[tuple[str, bytes, Delivery]]] = {}
+        """Reply address -> the answers of this turn of the event loop, each as (id, record, delivery)."""
         self._unsent: deque[_Pack] = deque()
         self._sent: deque[tuple[float, Publication]] = deque()
         """The latest messages, each with the time when it was sent."""
@@ -67,22 +61,17 @@ class Replies:
         """Send `record`, the answer to the call `message_id`, and then acknowledge `delivery`."""
         if not self._turn:
             asyncio.get_running_loop().call_soon(self._flush)
-        answer = _Answer(message_id, record, delivery)
-        answers = self._turn.get(reply_to)
-        if answers is None:
-            self._turn[reply_to] = [answer]
-        else:
-            answers.append(answer)
+        self._turn.setdefault(reply_to, []).append((message_id, record, delivery))
 
     def on_state(self, state: BrokerState) -> None:
-        """When the broker is back, send the latest answers again, and then those that were kept."""
+        """When the broker is back, resend the latest answers, then send the kept ones."""
         if not state.publishing:
             if self._lost_at is None:
                 self._lost_at = self._clock.monotonic()
             return
         if self._lost_at is not None:
             since, self._lost_at = self._lost_at - AGAIN_SECONDS, None
-            again = [_Pack(publication, []) for sent, publication in self._sent if sent >= since]
+            again = [_Pack(publication, ()) for sent, publication in self._sent if sent >= since]
             self._sent.clear()
             self._sent_bytes = 0
             self._unsent.extendleft(reversed(again))
@@ -96,8 +85,11 @@ class Replies:
     def _flush(self) -> None:
         turn, self._turn = self._turn, {}
         for reply_to, answers in turn.items():
-            for group in groups(answers, lambda answer: len(answer.record), PACK_ANSWERS):
-                self._send(_pack(reply_to, group))
+            for group in groups(answers, lambda answer: len(answer[1]), PACK_ANSWERS):
+                ids, records, deliveries = zip(*group, strict=True)
+                self._send(
+                    _Pack(Publication(topology.REPLIES, reply_to, b"".join(records), ids[0], "reply"), deliveries)
+                )
         if self.idle:
             self._emptied()
 
@@ -106,7 +98,7 @@ class Replies:
         _acknowledge(pack)
 
     def _send(self, pack: _Pack) -> None:
-        if self._leaves(pack):  # new answers first: no caller waits for the answer of another
+        if self._leaves(pack):  # a new answer does not wait behind kept ones
             return
         if len(self._unsent) < MAX_UNSENT:
             self._unsent.append(pack)
@@ -114,8 +106,7 @@ class Replies:
             self._drop(pack)
 
     def _leaves(self, pack: _Pack) -> bool:
-        """Whether the message is finished: the broker took it, in a shorter form if it was too large, or it may not be
-        sent at all."""
+        """Try to send the message, shortened if it is too large. Returns False if it must be kept for later."""
         publication, largest = pack.publication, self._broker.largest
         if self._denial(publication.exchange, publication.key) is not None:
             self._drop(pack)
@@ -135,12 +126,6 @@ class Replies:
             _, publication = self._sent.popleft()
             self._sent_bytes -= len(publication.body)
         _acknowledge(pack)
-
-
-def _pack(reply_to: str, group: list[_Answer]) -> _Pack:
-    body = group[0].record if len(group) == 1 else b"".join([answer.record for answer in group])
-    publication = Publication(topology.REPLIES, reply_to, body, group[0].message_id, "reply")
-    return _Pack(publication, [answer.delivery for answer in group])
 
 
 def _acknowledge(pack: _Pack) -> None:

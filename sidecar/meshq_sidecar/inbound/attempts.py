@@ -1,12 +1,12 @@
-"""Failed attempts at durable messages. The log tells people, and the store tells the sender, who can ask for the
-result.
+"""Records failed attempts at durable messages: in the log, and in the store, where the sender can ask for the result.
 
 The store also counts the attempts at ordered messages, for an instance that takes over their queue. An ordered message
-keeps its place while it is tried again, so no copy of it carries the number. The broker's own count includes returns of
-messages that never started."""
+keeps its place while it is tried again, so no copy carries the count. The broker's own count will not do: it includes
+returns of messages that never started."""
 
 import logging
 from contextlib import suppress
+from dataclasses import dataclass
 
 from meshq.core.delivery import MAX_RETRY_AFTER, Again
 from meshq.core.http import Failed, Failure, HttpResponse
@@ -16,8 +16,6 @@ from meshq_sidecar.inbound.consuming import DurableJob
 
 KEPT = 2.0 * MAX_RETRY_AFTER
 """Seconds: longer than any delay between two attempts."""
-
-
 TRY_KEPT = 3600.0
 """Seconds that a failed attempt is remembered after the next one is due, because the message may have to wait for an
 app."""
@@ -25,12 +23,12 @@ app."""
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class Attempts:
-    def __init__(self, store: Store, tasks: Tasks, clock: Clock, service: str) -> None:
-        self._store = store
-        self._tasks = tasks
-        self._clock = clock
-        self._service = service
+    store: Store
+    tasks: Tasks
+    clock: Clock
+    service: str
 
     def failed(self, job: DurableJob, outcome: HttpResponse | Failed, again: Again, at_once: int) -> None:
         """`at_once` is the number of durable messages that the app gets at once from now on."""
@@ -50,29 +48,28 @@ class Attempts:
             request.id, said, again.request.attempt, again.delay,
         )  # fmt: skip
         if again.delay and job.asks_for_result:
-            tried = LastTry(request.attempt, status, self._clock.mesh_ms() + again.delay * 1000)
-            self._tasks.start(self._tell(request.id, tried, again.delay + TRY_KEPT), "tell of a failed attempt")
+            tried = LastTry(request.attempt, status, self.clock.mesh_ms() + again.delay * 1000)
+            self.tasks.start(self._tell(request.id, tried, again.delay + TRY_KEPT), "tell of a failed attempt")
 
     async def _tell(self, ident: str, tried: LastTry, keep: float) -> None:
         with suppress(StoreAway):  # the sender then only hears that the call is pending
-            await self._store.tried(self._service, ident, tried, keep)
+            await self.store.tried(self.service, ident, tried, keep)
 
     async def begun(self, job: DurableJob) -> int:
-        """The number of attempts that began, here or elsewhere. 0 if the store is away, because no message waits for
-        it."""
+        """The number of attempts that began, here or elsewhere; 0 if the store is away, rather than wait for it."""
         try:
-            return await self._store.offset(_name(job)) or 0
+            return await self.store.offset(_name(job)) or 0
         except StoreAway:
             return 0
 
     def note(self, job: DurableJob, begun: int) -> None:
-        """`begun` attempts at an ordered message have begun."""
+        """Record that `begun` attempts at an ordered message have begun."""
         if job.delivery.redelivered or job.request.attempt > 1:
-            self._tasks.start(self._note(_name(job), begun), "note an attempt")
+            self.tasks.start(self._note(_name(job), begun), "note an attempt")
 
     async def _note(self, name: str, begun: int) -> None:
         with suppress(StoreAway):  # the next instance then counts too few
-            await self._store.put_offset(name, begun, KEPT)
+            await self.store.put_offset(name, begun, KEPT)
 
 
 def _name(job: DurableJob) -> str:

@@ -1,7 +1,7 @@
 """How many messages this instance takes: how many the app gets at once, and how many the sidecar fetches ahead.
 
-The sidecar fetches ahead what the app does in a moment, and leaves the rest to other instances. The broker also takes
-back what is not settled within 30 minutes.
+The sidecar fetches only a moment's work ahead, and leaves the rest to other instances. Besides, the broker takes back
+messages that are not settled within 30 minutes.
 
 The app gets fewer messages at once if it says so (`PATCH /v1/self`), and for a while after its health probe answered
 429."""
@@ -15,7 +15,7 @@ from meshq_sidecar.inbound.local_app import LocalApp
 from meshq_sidecar.inbound.received import CONSUMER_TIMEOUT, Intake
 
 STEPS = 16
-"""Good probes until the app gets all messages again."""
+"""The number of good probes until the app is back at its full capacity."""
 
 
 class Easing:
@@ -26,9 +26,8 @@ class Easing:
         self._most = most
         self._apply = apply
         self._wanted = most
-        self._level = most
-        """What the probes allow."""
         self.now = most
+        """The capacity that the app wants and the probes allow."""
 
     def limit(self, capacity: int | None) -> None:
         """The app wants at most `capacity` messages at once. None stands for MESHQ_APP_CONCURRENCY. Raises
@@ -37,57 +36,50 @@ class Easing:
             raise ValueError(
                 f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._most}: raise that setting"
             )
-        self._wanted = self._level = self._most if capacity is None else capacity
-        self._set()
+        self._wanted = self._most if capacity is None else capacity
+        self._set(self._wanted)
 
     def ease(self, less: bool) -> bool:
-        """After each good probe: half as many messages if the app wants `less`, otherwise one step more. Returns
-        whether the app gets fewer than it wants."""
-        if less:
-            self._level = max(1, self._level // 2)
-        else:
-            self._level += max(1, self._wanted // STEPS)
-        self._level = min(self._level, self._wanted)
-        self._set()
-        return self._level < self._wanted
+        """Call after each good probe. Halves the capacity if the app wants `less`, otherwise raises it by one step.
+        Returns whether the app gets fewer than it wants."""
+        level = max(1, self.now // 2) if less else self.now + max(1, self._wanted // STEPS)
+        self._set(min(level, self._wanted))
+        return self.now < self._wanted
 
-    def _set(self) -> None:
-        if self._level != self.now:
-            self.now = self._level
-            self._apply(self.now)
+    def _set(self, level: int) -> None:
+        if level != self.now:
+            self.now = level
+            self._apply(level)
 
 
 MOST_PREFETCH = 500
 AHEAD = 8
-"""The most durable messages that are fetched for each one that may be at the app. A quorum queue hands out the next ones
-only after its members have stored which were acknowledged, and a quick app is idle meanwhile."""
+"""The most durable messages that are fetched per place at the app. A quorum queue delivers more only after its members
+have stored the acknowledgements, and a quick app is idle meanwhile."""
 CALLS_AHEAD = 4
 """The same for waited calls. More of them would wait here while other instances are idle."""
 AHEAD_SECONDS = 1.0
-"""Messages that are fetched ahead are work for this long at most."""
+"""The most seconds of work that are fetched ahead."""
 LONG = 10.0
 """If the app takes this many seconds for a message, nothing is fetched ahead."""
 LOOK_EVERY = 1.0
 SLOWLY = 0.8
-"""The known duration of a message falls by at most this factor a second, so that one quick message does not count for
-much."""
+"""The estimated duration of a message falls by at most this factor per second, so one quick message changes little."""
 
 
 class Fetching(Protocol):
     """Consumes queues: IncomingCalls and DurableQueues."""
 
     def set_prefetch(self, prefetch: int) -> None: ...
-    def hold_off(self) -> None:
-        """The intake is full: take nothing until `go_on`."""
-
-    def go_on(self) -> None: ...
+    def follow_intake(self) -> None:
+        """Take nothing while the intake is full, and go on when it has room."""
 
     def give_back(self, before: float) -> None:
         """Return messages that came before this time of the monotonic clock and have not started."""
 
 
 def prefetch_of(capacity: int, seconds: float | None, ahead: int = AHEAD) -> int:
-    """`seconds` that the app takes for a message; None if unknown."""
+    """`seconds` is the app's time per message; None if unknown."""
     quick = 0.0 if seconds is None else min(ahead - 1.0, AHEAD_SECONDS / max(seconds, 0.001))
     return min(MOST_PREFETCH, capacity + int(capacity * quick))
 
@@ -99,7 +91,7 @@ def longest_wait(app_timeout: float) -> float:
 
 
 class Capacity:
-    """`most` is MESHQ_APP_CONCURRENCY, for which `calls` and `work` were made."""
+    """`most` is MESHQ_APP_CONCURRENCY. `calls` and `work` must start with the prefetch for that number."""
 
     def __init__(self, app: LocalApp, calls: Fetching, work: Fetching, most: int, clock: Clock, intake: Intake) -> None:
         self._gate = app.gate
@@ -109,7 +101,7 @@ class Capacity:
         self._clock = clock
         self._longest_wait = longest_wait(app.timeout)
         self._seconds: float | None = None
-        """That the app takes for a message."""
+        """The app's time per message; None if unknown."""
         self._busy, self._handled = app.counts.total
         self._moved = clock.monotonic()
         """When the app last finished a message, or had none."""
@@ -119,21 +111,21 @@ class Capacity:
         self._serves = most
 
     def serve(self, connections: int | None) -> None:
-        """The app was found to serve so many connections at once; None if unlimited. The prefetch does not follow,
-        because this number changes too often."""
+        """Record how many connections the app serves at once; None if unlimited. The prefetch does not follow, because
+        this number changes too often."""
         self._serves = self._most if connections is None else connections
         self._let_in()
 
     def set(self, capacity: int) -> None:
-        """Give the app so many messages at once. With 0 no queue is consumed, and messages that have not started are
-        returned. Messages at the app go on."""
+        """Set how many messages the app gets at once. With 0 no queue is consumed, and messages that have not started
+        are returned. Messages at the app go on."""
         self.now = min(max(capacity, 0), self._most)
-        # A smaller number limits the app before it limits the prefetch, so that no waiting message begins in between.
+        # Limit the app before the prefetch, so that no waiting message begins in between.
         self._let_in()
         self._fetch()
 
     async def watch(self) -> None:
-        """For ever. Stands still while the app has no message."""
+        """Measure the app until cancelled. Sleeps while the app has no message."""
         while True:
             if not self._gate.in_flight:
                 self._gate.used.clear()
@@ -151,7 +143,7 @@ class Capacity:
             seconds = (busy - self._busy) / ended
             self._seconds = seconds if self._seconds is None else max(seconds, SLOWLY * self._seconds)
         elif self._gate.in_flight:
-            # At least so long. That the app is quicker shows when it finishes a message.
+            # A lower bound. The estimate falls only when the app finishes a message.
             self._seconds = max(self._seconds or 0.0, now - self._moved)
         if ended or not self._gate.in_flight:
             self._moved = now
@@ -169,10 +161,7 @@ class Capacity:
         if not self._intake.full:
             self._fetch()
         for each in self._fetching:
-            if self._intake.full:
-                each.by.hold_off()
-            else:
-                each.by.go_on()
+            each.by.follow_intake()
 
     def _fetch(self) -> None:
         for each in self._fetching:
@@ -184,8 +173,8 @@ class Capacity:
 
 
 class _Fetched:
-    """The prefetch of one consumer. For waited calls a new prefetch has a price (see IncomingCalls.hold_off), so it
-    changes only with the capacity and for a slow app."""
+    """The prefetch of one consumer. For waited calls a new prefetch has a price (see IncomingCalls.follow_intake),
+    so it changes only with the capacity and for a slow app."""
 
     def __init__(self, by: Fetching, most: int, *, calls: bool) -> None:
         self.by = by
@@ -200,7 +189,7 @@ class _Fetched:
 
 
 def worth_it(prefetch: int, wanted: int, most: int, seconds: float) -> bool:
-    """Whether to subscribe again for another prefetch. That costs the broker two requests a queue, and with a lower
+    """Whether to subscribe again for another prefetch. That costs the broker two requests per queue, and with a lower
     prefetch fetched messages are delivered again. So small differences are ignored, unless messages would wait long."""
     if prefetch == wanted:
         return False

@@ -1,4 +1,4 @@
-"""Which queues of durable messages are consumed. That needs an app that is ready, works, and has room. Results of the
+"""Decides which queues of durable messages are consumed. The app must be ready, working, and have room. Results of the
 service's own calls need no app, so their queue is always consumed.
 
 When the circuit is half open, one message is tried. Every queue is consumed with a prefetch of 1; the first message
@@ -34,23 +34,23 @@ class Consumer:
         self.begun = 0
         """Jobs at the app, or on their way out of the queue."""
         self.stopping = False
-        """An ordered queue that is to be given up once none of its jobs is begun. Until then no other instance may go
-        on with its keys, and nothing more begins here."""
+        """This ordered queue is given up as soon as none of its jobs is running. Until then nothing more begins here,
+        and no other instance may continue its keys."""
 
 
 @dataclass(slots=True, eq=False)
 class DurableJob(Job):
     consumer: Consumer = field(kw_only=True)
     lanes: "Lanes[DurableJob] | None" = field(kw_only=True)
-    """Those of the consumer when the job came."""
+    """The consumer's lanes at the time when the job came."""
     taken_over: Delivery | None = None
     """The delivery for which the store was asked about earlier attempts."""
     begun: bool = False
-    """Whether it is at the app, or on its way out of its queue."""
+    """Whether the job is at the app, or on its way out of its queue."""
     dropped: bool = False
-    """Whether it was returned to the broker."""
+    """Whether the job was returned to the broker."""
     there: int = 0
-    """How many messages were at the app when it went there, itself included."""
+    """The number of messages at the app when this job started, itself included."""
 
     @property
     def asks_for_result(self) -> bool:
@@ -58,8 +58,8 @@ class DurableJob(Job):
 
     @property
     def plain_reply_to(self) -> str:
-        """The queue in which the client waits for the answer. Of the mesh's own only one for replies, where a caller with a
-        sidecar waits: this service may have rights on the others that the client lacks."""
+        """The queue in which a client without meshq waits for the answer, or "". Among the mesh's own queues only a
+        reply queue is accepted: this service may have rights on the others that the client lacks."""
         source = self.source
         if source.template is None or not source.answers or (source.celery and not wants_result(self.request.headers)):
             return ""
@@ -70,10 +70,12 @@ class DurableJob(Job):
         return reply_to if name is not None and name.kind == "reply" else ""
 
     def leave(self) -> None:
-        """It can no longer be returned."""
+        """Take the job off the list of those that can be returned."""
         self.consumer.unstarted.pop(self, None)
 
     def begin(self) -> None:
+        """The job goes to the app or out of its queue, and can no longer be returned."""
+        self.consumer.unstarted.pop(self, None)
         if not self.begun:
             self.begun = True
             self.consumer.begun += 1
@@ -91,7 +93,7 @@ class DurableJob(Job):
 
 
 class DurableQueues:
-    """`prefetch` applies to each queue. `take` gets what a queue delivers. `put_back` returns a job that has not started."""
+    """`prefetch` applies to each queue. `take` gets each delivery. `put_back` returns a job that has not started."""
 
     def __init__(
         self,
@@ -108,12 +110,12 @@ class DurableQueues:
         self._metrics = metrics
         self._prefetch = prefetch
         self._lasting_prefetch = prefetch_of(prefetch, 0.0)
-        """For queues that are not subscribed to again: results need no app, and no other instance can take the messages
-        of an ordered queue."""
+        """The prefetch of queues that keep their subscription: results need no app, and no other instance can take the
+        messages of an ordered queue."""
         self._intake = intake
         self._results = Intake(intake.most // 2, intake.max_body)
-        """A separate one: results wait for the store, and must not stop other messages while it is away."""
-        self._results.changed = self._on_results
+        """Results have their own intake: they wait for the store, and must not stop other messages while it is away."""
+        self._results.changed = self.follow_intake
         self._take = take
         self._put_back = put_back
         self._ready = False
@@ -152,7 +154,7 @@ class DurableQueues:
         self._consume()
 
     def pause(self) -> None:
-        """The app is not ready: return what has not started. Idempotent."""
+        """The app is not ready: return the messages that have not started. Idempotent."""
         self._ready = False
         self._stop_all_but_results()
 
@@ -166,7 +168,7 @@ class DurableQueues:
         self._timers.close()
 
     def set_prefetch(self, prefetch: int) -> None:
-        """0: only results. Fetched messages stay if the new prefetch has room for them."""
+        """With 0 only results are consumed. Fetched messages stay if the new prefetch has room for them."""
         self._prefetch = prefetch
         for consumer in self.consumers.values():
             if consumer.source.results:
@@ -178,9 +180,9 @@ class DurableQueues:
                 self._subscribe_anew(consumer)
         self._consume()
 
-    def hold_off(self) -> None:
-        """Cancel the consumers whose intake is full. An ordered queue is given up as a whole, because messages that
-        were returned must not be overtaken."""
+    def follow_intake(self) -> None:
+        """Cancel the consumers whose intake is full, and start those whose intake has room. An ordered queue is given
+        up as a whole, because messages that were returned must not be overtaken."""
         for consumer in self.consumers.values():
             if consumer.subscription is not None and consumer.intake.full:
                 consumer.subscription.cancel()
@@ -188,15 +190,7 @@ class DurableQueues:
                     consumer.subscription = None
                 else:
                     self._stop(consumer)
-
-    def go_on(self) -> None:
         self._consume()
-
-    def _on_results(self) -> None:
-        if self._results.full:
-            self.hold_off()
-        else:
-            self.go_on()
 
     def give_back(self, before: float) -> None:
         """Return messages that came before this time of the monotonic clock and have not started. An ordered queue is
@@ -257,8 +251,8 @@ class DurableQueues:
     def _subscribe(self, consumer: Consumer) -> None:
         source = consumer.source
         if source.results or source.ordered:
-            # Messages that came back to a quorum queue wait apart. If a consumer takes a part of them and ends after the first, the
-            # second goes behind the others.
+            # A quorum queue keeps returned messages apart. If a consumer fetches only some of them and ends after the
+            # first, the second goes behind the rest.
             prefetch = self._lasting_prefetch
         else:
             prefetch = 1 if self.breaker.circuit is Circuit.HALF_OPEN else self._prefetch
@@ -268,7 +262,7 @@ class DurableQueues:
         )
 
     def _subscribe_anew(self, consumer: Consumer) -> None:
-        """With the present prefetch. Messages beyond it are returned."""
+        """Subscribe again with the present prefetch, and return the messages beyond it."""
         if consumer.subscription is None:
             return
         consumer.subscription.cancel()

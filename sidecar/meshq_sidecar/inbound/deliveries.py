@@ -1,9 +1,9 @@
-"""What the queues of durable messages deliver. A message is read here and handed on as a request or a result. One that cannot be read waits for a
-later version of this sidecar (later.py), or is dead. One that has no place here goes back to its queue."""
+"""Reads the deliveries of durable queues, and hands each message on as a request or a result. An unreadable message
+waits for a later version of this sidecar (later.py), or is dead. A message without room goes back to its queue."""
 
 import logging
 from contextlib import suppress
-from typing import Protocol, cast
+from typing import Protocol
 
 from meshq.core.message import DecodeError, Fault, LaterVersion, Message, Request, Response
 from meshq.core.names import OPERATOR
@@ -11,14 +11,14 @@ from meshq.core.selectors import Selector
 from meshq.ports import Delivery
 from meshq_sidecar.inbound.consuming import Consumer
 from meshq_sidecar.inbound.handling import Common
-from meshq_sidecar.inbound.later import LONGEST_MS, opened
-from meshq_sidecar.inbound.received import COPIES, COPIES_OF_RESULT, SelectedRequest, Source, asked, read, shared
+from meshq_sidecar.inbound.later import LONGEST_MS, unwrap
+from meshq_sidecar.inbound.received import COPIES, COPIES_OF_RESULT, Source, asked, read, shared
 
 logger = logging.getLogger(__name__)
 
 
 class DeliveryHandler(Protocol):
-    """durable.DurableMessages."""
+    """Implemented by durable.DurableMessages."""
 
     def on_request(
         self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None
@@ -29,8 +29,6 @@ class DeliveryHandler(Protocol):
 
 
 class Deliveries:
-    """`handler` gets the requests and the results."""
-
     def __init__(self, common: Common, handler: DeliveryHandler) -> None:
         self._broker = common.broker
         self._clock = common.clock
@@ -47,7 +45,7 @@ class Deliveries:
         if source.template is not None and not self._is_of_the_mesh(source, delivery.user_id):
             delivery.content_type = ""
         # Without a subscription, the message was already on its way when the consumer was cancelled.
-        copies = COPIES_OF_RESULT if consumer.source.results else COPIES
+        copies = COPIES_OF_RESULT if source.results else COPIES
         if consumer.subscription is None or not consumer.intake.take(delivery, copies):
             self._turn_back(consumer, delivery)
             return
@@ -57,32 +55,34 @@ class Deliveries:
             self._on_unread(consumer, delivery, error)
 
     def _is_of_the_mesh(self, source: Source, user: str) -> bool:
-        """Whether `user` may have sent a record of the mesh to a subscription for clients without meshq. Such clients may
-        send any bytes, and a record could ask the app for any method and path."""
+        """Whether `user` may have sent a record of the mesh to a subscription for clients without meshq. Such clients
+        may send any bytes, and a record could ask the app for any method and path."""
         if source.own_queue or not user:
             return False
         return not self._proves or user in (self._service, OPERATOR)
 
     def _take_all(self, consumer: Consumer, delivery: Delivery) -> None:
         source = consumer.source
-        found = [self._read(message, delivery, source) for message in read(delivery, source)]
+        found = [
+            self._among_results(message, delivery, source) if source.results else asked(message, source)
+            for message in read(delivery, source)
+        ]
         settled = shared(delivery, len(found))
-        for each in found:
-            if isinstance(each, SelectedRequest):
-                self._handler.on_request(consumer, settled, each.request, each.selector)
+        for message, selector in found:
+            if isinstance(message, Request):
+                self._handler.on_request(consumer, settled, message, selector)
             else:
-                self._handler.on_result(consumer, settled, each)
+                self._handler.on_result(consumer, settled, message)
 
     def _on_unread(self, consumer: Consumer, delivery: Delivery, error: Exception) -> None:
-        """A message of a later wire version waits for an instance that can read it, if its sender may call this service.
-        Any other unreadable message is dead. In an ordered queue other messages would overtake the waiting one, so it
-        becomes a dead letter there too."""
+        """A message of a later wire version waits for an instance that can read it, if its sender may call this
+        service. Any other unreadable message is dead. In an ordered queue both kinds are dead, because other messages
+        would overtake a waiting one."""
         source, now_ms = consumer.source, self._clock.mesh_ms()
-        since_ms = now_ms
         # Another user's envelope could name any sender.
-        waited = opened(delivery) if delivery.user_id == self._broker.user else None
-        if waited is not None:
-            since_ms, delivery = min(waited.since_ms, now_ms), cast(Delivery, waited)
+        wrapped_ms = unwrap(delivery) if delivery.user_id == self._broker.user else None
+        since_ms = now_ms if wrapped_ms is None else min(wrapped_ms, now_ms)
+        if wrapped_ms is not None:
             try:
                 self._take_all(consumer, delivery)
                 return
@@ -93,7 +93,7 @@ class Deliveries:
             if refusal is not None:
                 error = DecodeError(f"{error}; {refusal.detail}")
         if isinstance(error, LaterVersion) and not source.ordered and now_ms < since_ms + LONGEST_MS:
-            if waited is None:
+            if wrapped_ms is None:
                 logger.error("a message of %s waits for a later version of this sidecar: %s", source.queue, error)
             self._settler.put_off(delivery, source.topic, str(error), since_ms)
         else:
@@ -110,18 +110,19 @@ class Deliveries:
                     self._handler.turn_back(consumer, delivery, request, selector)
                     return
         if source.own_queue and delivery.deliveries:
-            with suppress(ValueError):  # as above; nobody but meshq sends several messages as one
+            with suppress(ValueError):  # the next instance buries it; only meshq sends packs
                 (message,) = read(delivery, source)
                 request, selector = asked(message, source)
                 self._handler.turn_back(consumer, delivery, request, selector)
                 return
         delivery.requeue()
 
-    def _read(self, message: Message, delivery: Delivery, source: Source) -> Response | Fault | SelectedRequest:
+    def _among_results(
+        self, message: Message, delivery: Delivery, source: Source
+    ) -> tuple[Request | Response | Fault, Selector | None]:
         """The queue of results also holds callbacks that are tried again. Raises DecodeError."""
-        if source.results:
-            if isinstance(message, Response | Fault):
-                return message
-            if self._proves and delivery.user_id != self._service:
-                raise DecodeError(f"a {type(message).__name__} of {delivery.user_id!r} lies in the queue for results")
+        if isinstance(message, Response | Fault):
+            return message, None
+        if self._proves and delivery.user_id != self._service:
+            raise DecodeError(f"a {type(message).__name__} of {delivery.user_id!r} lies in the queue for results")
         return asked(message, source)

@@ -48,15 +48,15 @@ LAST_RESULTS = 2.0
 """Seconds to store the last results when the sidecar stops. Results that the store does not take by then are
 returned."""
 NOT_NOW_SECONDS = 5
-"""Seconds that a message waits in the broker if its app is not ready for a callback."""
+"""Seconds that a message waits if it cannot begin now, such as a callback to an app that is not ready."""
 OFTEN = topology.BACKSTOP_DELIVERIES // 2
 """Deliveries after which a message is returned as a copy, because before RabbitMQ 4.3 a requeue counts toward the
-broker's limit. For a queue of others, whose limit nobody here knows, one delivery is often."""
+broker's limit. The limit of a queue that belongs to others is unknown, so there the threshold is one delivery."""
 
 Decision = Done | Again | Bury | PutBack
 TakeResult = Callable[[Response | Fault, str, Callable[[Request | None], None]], None]
-"""Stores a result. The arguments are the result, its sender by the broker's word, and a callback that gets the request
-to the app, if one is due."""
+"""Stores a result. The arguments are the result, its sender according to the broker, and a callback that gets the
+request to the app, if one is due."""
 
 
 class DurableMessages(Handling[DurableJob, Decision]):
@@ -84,14 +84,14 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self._pace = pace
         self._chance = chance
         self.has_room: Callable[[Request], bool] = lambda callback: True
-        """That of ports.CallbackClient, if there is one."""
+        """ports.CallbackClient.has_room, if there is such a client."""
         self._unasked: list[DurableJob] = []
         """Durable calls of this turn of the event loop that may have been cancelled."""
         self._waiting: deque[DurableJob] = deque()
         self._suspects: deque[DurableJob] = deque()
         """Jobs that were at the app when it broke off. They are tried one at a time, to find the one that breaks it."""
         self._suspect: DurableJob | None = None
-        """The one of these that is at the app."""
+        """The suspect that is at the app."""
         self._storing: set[_Result] = set()
         self._timers = Timers()
         self._tasks = Tasks()
@@ -134,7 +134,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
             self._admit(job)
 
     def _as_durable(self, request: Request) -> Request:
-        """A message of a publisher without meshq, who waits for no answer, becomes a durable one."""
+        """Make a durable request of a message from a publisher without meshq, who waits for no answer."""
         if request.durable or request.key:
             return request
         return request._replace(id=stable_id(request), accepted_ms=self._clock.mesh_ms())
@@ -179,7 +179,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
                 [(b"traceparent", message.trace.encode())], "result", consumer.source.topic, message.id
             )
         if callback is None:
-            self._settler.end(Move(by_id(result.message.id), delivery))
+            self._settler.end(Move(by_id(message.id), delivery))
         elif delivery.live and not (delivery.redelivered and self._goes_on(consumer, delivery, callback)):
             job = self._job(consumer, delivery, callback, None)
             if consumer.subscription is None:
@@ -190,7 +190,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self.check_idle()
 
     def _give_back_results(self) -> None:
-        """The store is away, so another instance stores them, or this one after its next start."""
+        """The store is away: requeue the results, for another instance or the next start of this one."""
         storing, self._storing = self._storing, set()
         for result in storing:
             result.delivery.requeue()
@@ -199,19 +199,18 @@ class DurableMessages(Handling[DurableJob, Decision]):
     # --- admitted -----------------------------------------------------------------------------------------------------------
 
     def _admit(self, job: DurableJob) -> None:
-        """No message with its key is before it."""
+        """Let in a job that has no earlier message with its key before it."""
         if job.dropped or job.consumer.stopping:  # if the consumer stops, it returns the job
             return
         request = job.request
         if not request.durable:
-            job.leave()
             job.begin()
             job.ended = partial(self._over, job)
             self._calls.take(job)
         elif (refusal := self._refusal(job) or self._find_path(job)) is not None:
             self._refuse(job, refusal)
         elif job.source.celery and (seconds := celery.too_early(request.headers, self._clock.mesh_ms())):
-            self._copy(job, job.request, seconds)  # also out of an ordered queue: nobody waits for the time of another
+            self._copy(job, job.request, seconds)  # even from an ordered queue: its key must not wait for it
         elif request.event or request.attempt > 1 or request.mirrored or not job.reply_to:
             self._wait(job)
         else:
@@ -220,7 +219,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
             self._unasked.append(job)
 
     def _find_path(self, job: DurableJob) -> Problem | None:
-        """Fill the template of a subscription that has one. Returns why that is impossible."""
+        """Fill the template of a subscription that has one. Returns a problem if the message lacks a value for it."""
         source, request = job.source, job.request
         if source.template is not None:
             try:
@@ -236,7 +235,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
     async def _start_those_not_cancelled(self, jobs: list[DurableJob]) -> None:
         try:
             go_on = await self._store.start(self._identity.service, [job.request.id for job in jobs])
-        except StoreAway:  # no message waits for the store
+        except StoreAway:  # messages do not wait for the store
             go_on = [True] * len(jobs)
         for job, go in zip(jobs, go_on, strict=True):
             if job.dropped:
@@ -245,25 +244,21 @@ class DurableMessages(Handling[DurableJob, Decision]):
                 self._wait(job)
             else:
                 self._metrics.count("cancelled")
-                self._end(job)
+                self._settler.end(self._move(job))
 
     # --- waiting for room ---------------------------------------------------------------------------------------------------
 
     def _wait(self, job: DurableJob) -> None:
         waiting = self._suspects if job.request.broke else self._waiting
         first = not waiting and (waiting is self._waiting or self._suspect is None)
-        room = self._app.gate.free and first and self._lets_begin
+        room = self._app.gate.free and first and self._pace.lets_begin and self.queues.lets_begin
         if room or not self.queues.app_takes:  # if the app takes nothing, `_begin` sends the job elsewhere
             self._begin(job)
         else:
             waiting.append(job)
 
-    @property
-    def _lets_begin(self) -> bool:
-        return self._pace.lets_begin and self.queues.lets_begin
-
     def _next(self) -> DurableJob | None:
-        while self._lets_begin:
+        while self._pace.lets_begin and self.queues.lets_begin:
             waiting = self._suspects if self._suspects and self._suspect is None else self._waiting
             if not waiting:
                 break
@@ -275,18 +270,17 @@ class DurableMessages(Handling[DurableJob, Decision]):
     def _begin(self, job: DurableJob) -> None:
         if job.consumer.stopping:
             return
-        if job.delivery.live:
-            if not (self.queues.app_takes and self.has_room(job.request)):  # only callbacks come here then
-                self._try_later(job)
-                return
-            if job.lanes is not None and job.delivery.redelivered and job.taken_over is not job.delivery:
-                job.taken_over = job.delivery
-                self._tasks.start(self._take_over(job), "ask how often a message was tried")
-                return
-        super()._begin(job)
+        delivery = job.delivery
+        if not (self.queues.app_takes and self.has_room(job.request)) and delivery.live:  # only for callbacks
+            self._try_later(job)
+        elif job.lanes is not None and delivery.redelivered and job.taken_over is not delivery and delivery.live:
+            job.taken_over = delivery
+            self._tasks.start(self._take_over(job), "ask how often a message was tried")
+        else:
+            super()._begin(job)
 
     async def _take_over(self, job: DurableJob) -> None:
-        """Another instance may have tried it: go on with its number of attempts."""
+        """Another instance may have tried the message: continue its count of attempts."""
         begun = await self._attempts.begun(job)
         if job.dropped:
             return
@@ -303,7 +297,6 @@ class DurableMessages(Handling[DurableJob, Decision]):
     # --- at the app ---------------------------------------------------------------------------------------------------------
 
     def _start(self, job: DurableJob) -> None:
-        job.leave()
         job.begin()
         if job.lanes is not None:
             self._attempts.note(job, job.request.attempt)
@@ -335,7 +328,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self._conclude(job, outcome, self._after(job, outcome, cut_off=break_off.of_many))
 
     def _after(self, job: DurableJob, outcome: HttpResponse | Failed, *, cut_off: bool = False) -> Decision:
-        if isinstance(outcome, HttpResponse) and job.plain_reply_to:  # its client waits for it, whatever it says
+        if isinstance(outcome, HttpResponse) and job.plain_reply_to:  # the client gets any answer, errors too
             return Done(outcome)
         return self._judge(job, outcome, cut_off=cut_off)
 
@@ -357,8 +350,8 @@ class DurableMessages(Handling[DurableJob, Decision]):
 
     def _settle(self, job: DurableJob, decision: Decision) -> None:
         match decision:
-            case Done(answer):
-                self._answer(job, answer)
+            case Done():
+                self._answer(job, decision.answer)
             case Again():
                 self._again(job, decision)
             case Bury():
@@ -377,10 +370,10 @@ class DurableMessages(Handling[DurableJob, Decision]):
                 if answer.status >= HTTPStatus.BAD_REQUEST:
                     move.ended = partial(self._on_heard, job, answer)
                     move.unheard = partial(self._on_unheard, job, move, answer)
-            self._settler.answer(move, self._plain_answer(job, answer))
+            self._settler.publish_all(move, self._plain_answer(job, answer))
             return
         if not job.asks_for_result:
-            self._end(job)
+            self._settler.end(self._move(job))
             return
         record = results.done(job.request, answer, served_by or self._served_by)
         self._settler.finish(self._move(job), job.reply_to, record)
@@ -391,8 +384,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self._over(job)
 
     def _on_unheard(self, job: DurableJob, move: Move, error: HttpResponse) -> None:
-        """No client waits for the error, so it counts as for a message without `reply_to`. Some publishers always set
-        that."""
+        """No client got the error, so treat the message like one without `reply_to`: some publishers always set it."""
         job.delivery = move.delivery
         self._settle(job, self._judge(job, error))
 
@@ -405,9 +397,6 @@ class DurableMessages(Handling[DurableJob, Decision]):
             case code:
                 self._bury(job, Bury(code.value, problem.detail))
 
-    def _end(self, job: DurableJob) -> None:
-        self._settler.end(self._move(job))
-
     def _again(self, job: DurableJob, decision: Again) -> None:
         self._metrics.count("retried")
         if job.lanes is None:
@@ -416,7 +405,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
             self._again_here(job, decision)
 
     def _try_later(self, job: DurableJob) -> None:
-        """It cannot begin now, through no fault of its own."""
+        """The job cannot begin now, through no fault of its own."""
         self._again(job, Again(job.request, NOT_NOW_SECONDS))
 
     def _again_here(self, job: DurableJob, decision: Again) -> None:
@@ -442,7 +431,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
             self._spans.happened(request.headers, "dead", job.source.topic, request.id, said)
         if request.mirrored:
             self._metrics.count(f"mirror_failed:{why.reason}")
-            self._end(job)
+            self._settler.end(self._move(job))
             return
         result = None
         if job.reply_to and not request.event:
@@ -476,8 +465,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self._release(job)
         delivery = job.delivery
         if not job.request.durable:
-            # It goes to the end of the queue. Its caller waits, and so has sent nothing after it that relies on the
-            # order.
+            # The call goes to the end of the queue. Its caller still waits, so no later message relies on the order.
             self._calls.turn_back(job)
             return
         self._metrics.count("given_back:not-ready")
@@ -492,16 +480,14 @@ class DurableMessages(Handling[DurableJob, Decision]):
             delivery.requeue()
 
     def _copy(self, job: DurableJob, request: Request, delay: int) -> None:
-        """Send it to its queue again, after `delay` seconds."""
-        sender, delivery = job.sender, job.delivery
-        request = request._replace(proved_caller=sender.name if sender.proved else "")
-        self._settler.again(self._move(job), request, delay, delivery.reply_to, delivery.priority)
+        """Send the job to its queue again as `request`, after `delay` seconds."""
+        request = request._replace(proved_caller=job.sender.proved_name)
+        self._settler.again(self._move(job), request, delay, job.delivery.reply_to, job.delivery.priority)
 
     def _move(self, job: DurableJob) -> Move:
-        job.leave()
         job.begin()
         if job.lanes is not None and job.source.template is not None:
-            self._attempts.note(job, 0)  # the next message of such a client may be the same, and its first attempt
+            self._attempts.note(job, 0)  # the client's next message may be identical, and must start at attempt 1
         return Move(job.which, job.delivery, job.source.topic, partial(self._over, job))
 
     def _plain_answer(self, job: DurableJob, answer: HttpResponse | Problem) -> Publication:
@@ -516,9 +502,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         correlation = [field for field in job.request.headers if field[0].lower() == CORRELATION]
         told = properties([*own, *correlation])
         told["headers"][STATUS] = answer.status
-        if (
-            told.get("content_type") == CONTENT_TYPE
-        ):  # a sidecar that waits would take the app's words for the mesh's own
+        if told.get("content_type") == CONTENT_TYPE:  # a waiting sidecar would read the body as a record of the mesh
             told["content_type"] = "application/octet-stream"
         return Publication("", job.plain_reply_to, answer.body, job.request.id, "answer", plain=told)
 
@@ -532,15 +516,14 @@ class DurableMessages(Handling[DurableJob, Decision]):
             largest = self._broker.largest
             if largest is not None and len(record) > largest:
                 record = less(record, largest)
-            publication = Publication(topology.REPLIES, answer_to, record, job.request.id, "reply")
-            self._broker.send(publication)
+            self._broker.send(Publication(topology.REPLIES, answer_to, record, job.request.id, "reply"))
 
     def _let_go(self, job: DurableJob) -> None:
         job.leave()
         self._over(job)
 
     def _over(self, job: DurableJob) -> None:
-        """It is settled, or the broker has it again."""
+        """The job is settled, or the broker has its message again."""
         job.end()
         self._release(job)
         if job.lanes is not None:
@@ -552,7 +535,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
             return
         following = lanes.leave(job.request.key)
         while following is not None and not following.delivery.live:
-            # All of them in this turn: one that is delivered again in between would end up behind later ones.
+            # Drop all lost deliveries in this turn: one redelivered in between would end up behind later ones.
             following.leave()
             if not following.request.durable:  # `calls` must learn that it had not started
                 self._calls.take(following)

@@ -1,8 +1,9 @@
-"""Messages without a version, in queues that nobody consumes: those of a major version that has ended or lost its
-instances. They are moved to the queues of the current major version.
+"""Moves messages that name no version to the current major version, from the queues of a major version that has ended
+or lost its instances.
 
 Callers learn of the end within half a minute and send to the old queues until then, and retries come back from the
-delay queues much later. So one instance of the current major version looks after each change, and now and then."""
+delay queues much later. So one instance of the current major version checks the old queues after each change, and
+periodically."""
 
 import asyncio
 import logging
@@ -25,10 +26,10 @@ logger = logging.getLogger(__name__)
 SOON, LATER = 2.0, 60.0
 """Seconds until the next look: after a change, and otherwise."""
 MOST = 1000
-"""Messages that are looked at together."""
+"""The most messages in one look."""
 OFTEN = topology.BACKSTOP_DELIVERIES // 2
-"""Each look counts as a delivery. After so many, a message that stays is sent to its queue again, before it reaches the
-broker's limit."""
+"""Each look counts as a delivery. After this many, a message that stays is replaced by a copy, so that it never reaches
+the broker's limit."""
 
 
 class EndedMajors:
@@ -44,7 +45,7 @@ class EndedMajors:
         """The topic that gets their messages."""
         self._changed = asyncio.Event()
         self._stay: dict[str, int] = {}
-        """Queue -> messages that named their version, and stay. They alone are no reason for another look."""
+        """Queue -> the number of messages that name their version and stay. They alone cause no further look."""
 
     def see(self, picture: Snapshot) -> None:
         ended = tuple(self._find_ended(picture))
@@ -108,7 +109,7 @@ class EndedMajors:
         end."""
         source = Source(delivery.queue, ended)
         try:
-            requests = [asked(message, source).request for message in read(delivery, source)]
+            requests = [asked(message, source)[0] for message in read(delivery, source)]
         except DecodeError:
             return 0
         # Ordered messages must stay in order.
@@ -124,7 +125,7 @@ class EndedMajors:
     async def _send(self, request: Request, to: str, delivery: Delivery) -> bool:
         proves = self._broker.user == self._identity.service
         sender = sender_of(request, delivery.user_id, self._identity.service, proves)
-        request = request._replace(proved_caller=sender.name if sender.proved else "")
+        request = request._replace(proved_caller=sender.proved_name)
         if request.durable:
             return await self._publish(request, to, delivery)
         left_ms = time_left_ms(request, self._clock.mesh_ms(), self._clock.synchronised, 0)

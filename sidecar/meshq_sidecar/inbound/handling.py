@@ -1,4 +1,4 @@
-"""The way of every message to the app: received, admitted, waiting for room, at the app, settled.
+"""The path of every message to the app: received, admitted, waiting for room, at the app, settled.
 
 Waited calls (waited.py) and durable messages (durable.py) share it. They differ in which message is next when there is
 room, and in how a message is settled: a waited call is answered, while a durable message is acknowledged only after the
@@ -49,7 +49,7 @@ class Common(NamedTuple):
 
 
 class Handling(ABC, Generic[J, D]):
-    """J: the jobs of one kind. D: what core/delivery.py may decide for them."""
+    """J is the type of the jobs, D that of core/delivery.py's decisions about them."""
 
     def __init__(self, common: Common) -> None:
         self._broker = common.broker
@@ -66,7 +66,7 @@ class Handling(ABC, Generic[J, D]):
         self._served_by = str(common.identity)
         self._proves = common.proves
         self._asking: set[J] = set()
-        """Jobs whose idempotency key the store is being asked about, or another instance is handling."""
+        """Jobs that wait for the store's verdict on their idempotency key."""
         self._running: set[J] = set()
         self._on_idle: Callable[[], None] | None = None
 
@@ -79,7 +79,7 @@ class Handling(ABC, Generic[J, D]):
         return (job.request for job in self._running)
 
     def find(self, ident: str) -> Iterator[tuple[J, bool]]:
-        """The messages here that are meant (core/journal.py), and whether each is at the app."""
+        """The jobs whose id matches `ident` (core/journal.py), and whether each is at the app."""
         for started, jobs in ((True, self._running), (False, self._not_started)):
             yield from ((job, started) for job in jobs if is_meant(job.request.id, ident))
 
@@ -136,6 +136,8 @@ class Handling(ABC, Generic[J, D]):
         """Whether the job may start."""
 
     def _left_ms(self, job: J) -> int | None:
+        if job.request.left_ms is None and job.request.deadline_ms is None:
+            return None
         waited_ms = int((self._clock.monotonic() - job.received) * 1000)
         return time_left_ms(job.request, self._clock.mesh_ms(), self._clock.synchronised, waited_ms)
 
@@ -175,7 +177,7 @@ class Handling(ABC, Generic[J, D]):
 
     @abstractmethod
     def _after(self, job: J, outcome: HttpResponse | Failed) -> D:
-        """Do what core/delivery.py decides after the app's outcome."""
+        """Count the app's outcome, and return core/delivery.py's decision about it."""
 
     def _record(self, job: J, outcome: HttpResponse | Failed | None, decision: D) -> None:
         now = self._clock.monotonic()
@@ -188,7 +190,7 @@ class Handling(ABC, Generic[J, D]):
         self._record(job, outcome, decision)
         token, job.token = job.token, None
         if token is not None and outcome.status is not None:
-            # The answer is stored before it is sent, so that a repeated call after it finds it.
+            # The answer is stored before it is sent, so that a call repeated after it finds the answer.
             self._once.finish(token, outcome, partial(self._leave_app, job, decision))
             return
         if token is not None:
@@ -206,7 +208,7 @@ class Handling(ABC, Generic[J, D]):
     def _settle(self, job: J, decision: D) -> None: ...
     @abstractmethod
     def _answer(self, job: J, response: HttpResponse, served_by: str) -> None:
-        """Answer with what `served_by` answered to an earlier message with this idempotency key."""
+        """Repeat the answer that `served_by` gave to an earlier message with this idempotency key."""
 
     @abstractmethod
     def _refuse(self, job: J, problem: Problem) -> None:

@@ -30,18 +30,18 @@ from meshq.tasks import Tasks, guarded
 logger = logging.getLogger(__name__)
 
 LEASE_MARGIN = 30.0
-"""Seconds that a lease is longer than the app may take, for the work before and after it and a store that is away for a
-moment."""
+"""Seconds by which a lease exceeds the app's timeout: time for the work before and after, and for a short outage of the
+store."""
 RENEW_EVERY = 5.0
 SILENT = 15.0
-"""Seconds without a renewal after which a waiting message takes the owner of a claim for lost. The waiting side
+"""Seconds without a renewal after which a waiting message assumes that the owner of a claim is lost. The waiting side
 measures this itself, because after an outage of the store the claims of living owners look old too."""
 BRIEFLY = 3.0
-"""Seconds for which a waited call bears a store that fails over or has too much to do."""
+"""Seconds that a waited call waits for a store that is failing over or overloaded."""
 FIRST_PAUSE, LAST_PAUSE = 0.05, 1.0
 """Seconds between two questions to the store; they double from the first to the last."""
 MAX_DOUBTFUL = 1000
-"""Claims that may exist without anybody knowing. Beyond this number, a claim stays until its lease ends."""
+"""The most doubtful claims that are tracked and freed. Further ones stay until their lease ends."""
 CLOSE_SECONDS = 1.0
 """Seconds to store the last answers when the sidecar stops."""
 
@@ -60,7 +60,7 @@ class Handle(NamedTuple):
 
     token: Token
     left: str = ""
-    """What an earlier attempt left for this one (`Meshq-Again`), perhaps at another message with the same key."""
+    """The `Meshq-Again` value of an earlier attempt, perhaps at another message with the same key."""
 
 
 class Answer(NamedTuple):
@@ -94,7 +94,7 @@ class OncePerKey:
         self._held: set[Token] = set()
         self._renewing = False
         self._doubtful: dict[Token, float] = {}
-        """Claims that a store was asked for when it went away, and when each would end."""
+        """Claims that may or may not exist because the store went away, each with the end of its lease."""
         self._unsettled = 0
         self._settled = asyncio.Event()
         self._tasks = Tasks()
@@ -117,8 +117,8 @@ class OncePerKey:
         reader: str = "",
         wanted: Wanted = lambda: True,
     ) -> None:
-        """Ask whether `request`, whose key `counts` (core/idempotency.py), is to be handled. `topic` is that of the
-        handling service, also for an event; `reader` is the subscriber of an event.
+        """Ask whether `request`, whose key `counts` (core/idempotency.py), is to be handled. `topic` is the handling
+        service's, even for an event; `reader` is the subscriber of an event.
 
         `verdict` is called once, later. A waited call gets it within one lease and the store's own time. If the message
         is no longer `wanted`, `verdict` is not called and nothing stays claimed."""
@@ -141,8 +141,8 @@ class OncePerKey:
         self._settle(token, done, then)
 
     def release(self, token: Token, then: Callable[[], None] = lambda: None, left: str = "") -> None:
-        """The message was not handled, or nobody knows. The next message with the key is handled, and gets what is
-        `left` for it. `then` as in `finish`."""
+        """The message was not handled, or nobody knows. The next message with the key is handled, and gets `left` as
+        its `Meshq-Again`. `then` is as in `finish`."""
         self._settle(token, partial(self._store.free, token.key, token.owner, left), then)
 
     async def _ask(self, token: Token, verdict: Callable[[Verdict], None], wanted: Wanted, patient: bool) -> None:
@@ -165,13 +165,13 @@ class OncePerKey:
             self.release(token)
 
     async def _until_free(self, token: Token, wanted: Wanted, patient: bool) -> Once:
-        """Wait until nobody else handles the key, and return what is known then. Returns RUNNING if that took a lease
-        and the message is not `patient`, or if it is no longer `wanted`. Raises StoreAway likewise."""
+        """Wait until nobody else handles the key, and return its state. Returns RUNNING if that took a lease and the
+        message is not `patient`, or if it is no longer `wanted`. Raises StoreAway likewise."""
         now = self._clock.monotonic
         answered = now()
         until, pause = answered + self._lease, FIRST_PAUSE
         claim_ms, since = 0, now()
-        """Another's claim, and the time since which this instance has not seen it renewed."""
+        """The other owner's claim, and since when this instance has not seen it renewed."""
         while True:
             lost_ms = claim_ms if now() - since >= SILENT else 0
             try:

@@ -11,23 +11,10 @@ from meshq.ports import Delivery, Publication
 
 REASON = "later-version"
 FIRST_PAUSE, LONGEST_PAUSE = 2**6, 2**13
-"""Seconds from one look to the next. All services share the delay queues, so the pause grows with the time that the message
-has waited."""
+"""Seconds from one look to the next. All services share the delay queues, so the pause grows with the time that the
+message has waited."""
 LONGEST_MS = 7 * 24 * 3600 * 1000
 """Milliseconds after which a message that nobody can read counts as damaged, not as one of a later version."""
-
-
-class Waited:
-    """A delivery as it was before it waited."""
-
-    def __init__(self, delivery: Delivery, envelope: DeadLetter) -> None:
-        self._delivery = delivery
-        self.body = envelope.body
-        self.user_id = envelope.sender
-        self.since_ms = envelope.at_ms
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._delivery, name)
 
 
 def pause(waited_ms: int) -> int:
@@ -36,7 +23,7 @@ def pause(waited_ms: int) -> int:
 
 
 def envelope(delivery: Delivery, ident: str, why: str, since_ms: int, now_ms: int, identity: str) -> Publication:
-    """The message that brings the delivery back to its queue. `since_ms`: when it was first found."""
+    """The message that brings the delivery back to its queue. `since_ms` is when it was first found unreadable."""
     user = delivery.user_id if is_id(delivery.user_id) else ""  # no service has a longer name
     letter = DeadLetter(ident, REASON, why, delivery.queue, since_ms, identity, delivery.body, sender=user[:63])
     key = topology.delay_key(pause(now_ms - since_ms), delivery.queue)
@@ -44,12 +31,14 @@ def envelope(delivery: Delivery, ident: str, why: str, since_ms: int, now_ms: in
     return Publication(topology.DELAY, key, body, ident, "later", delivery.reply_to, None, delivery.priority)
 
 
-def opened(delivery: Delivery) -> Waited | None:
-    """None if the delivery has not waited."""
+def unwrap(delivery: Delivery) -> int | None:
+    """Give the delivery its first body and sender back. Returns when it was first found unreadable, in mesh time; None
+    if it has no envelope."""
     try:
         first, *others = decode(delivery.body)
     except DecodeError:
         return None
     if others or not isinstance(first, DeadLetter) or first.reason != REASON:
         return None
-    return Waited(delivery, first)
+    delivery.body, delivery.user_id = first.body, first.sender
+    return first.at_ms

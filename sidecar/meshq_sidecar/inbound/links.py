@@ -1,16 +1,17 @@
 """The links that the app opened. The app sends its calls over them, and gets its messages over them instead of over
 HTTP.
 
-An app may have several links, for instance one for each worker process. A message goes to the link with the fewest
-messages at work, of those that answer. While a link serves, the app's port gets only the requests that no handler
-takes, and only if the app says that it has a server there. When the last link ends, the port gets everything again."""
+An app may have several links, for instance one for each worker process. A message goes to the link with the fewest open
+requests, among those that passed the last probe. While a link serves, the app's port gets only the requests that no
+handler takes, and only if the app says that it has a server there. When the last link ends, the port gets everything
+again."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from meshq.core.errors import Code, Problem, refuse
-from meshq.core.http import Carried, Failed, Failure, HttpRequest, HttpResponse, header, problem
+from meshq.core.errors import Code, refuse
+from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, header, problem
 from meshq.core.sizes import Unread
 from meshq.link import frames
 from meshq.link.connection import Done, Link, LinkExchange
@@ -29,8 +30,8 @@ _NO_LINK = Failed(Failure.REFUSED, "the app has no link open, and no port")
 
 class Links:
     """The ports.HttpClient over which the app is reached. `port` is None for an app without one. `on_serving(serves)`
-    is called when the first link that serves comes and when the last one goes. `unread`: room for answers that apps
-    have not read yet."""
+    is called when the first link that serves comes and when the last one goes. `unread` limits the bytes of answers
+    that apps have not read yet."""
 
     def __init__(
         self, port: HttpClient | None, max_body: int, on_serving: Callable[[bool], None], unread: Unread
@@ -39,18 +40,13 @@ class Links:
         self._max_body = max_body
         self._on_serving = on_serving
         self._unread = unread
-        self._handle: Callable[[LinkExchange], None] = _nobody
         self._links: list[Link] = []
         self._serving: list[Link] = []
         self._since = 0.0
         self._listens = False
-        """Whether a server was seen at the app's port since then."""
+        """Whether a server was seen at the app's port since the first serving link came."""
         self._unwell: set[Link] = set()
         """Links that failed the last probe. They get messages only if all links failed it."""
-
-    def open(self, handle: Callable[[LinkExchange], None]) -> None:
-        """`handle` gets the calls of the app."""
-        self._handle = handle
 
     @property
     def serves(self) -> bool:
@@ -64,24 +60,22 @@ class Links:
     def __len__(self) -> int:
         return len(self._links)
 
-    def accept(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
-        """`GET /v1/link` with `Upgrade: meshq-link/1`. Raises Refused."""
+    def accept(self, exchange: Exchange, handle: Callable[[LinkExchange], None]) -> None:
+        """`GET /v1/link` with `Upgrade: meshq-link/1`. `handle` gets the app's calls over the link. Raises Refused."""
         if not _asks_for_link(exchange.request):
             exchange.respond(_upgrade_required())
-        else:
-            opened = Link(
-                self._handle,
-                max_body=self._max_body,
-                unread=self._unread,
-                on_hello=self._on_hello,
-                on_goodbye=self._on_goodbye,
-                on_end=self._on_end,
-            )
-            if not exchange.upgrade(frames.PROTOCOL, opened):
-                raise refuse(
-                    Code.UNAVAILABLE, "this connection cannot become a link: it has other requests, or is closing"
-                )
-            self._links.append(opened)
+            return
+        opened = Link(
+            handle,
+            max_body=self._max_body,
+            unread=self._unread,
+            on_hello=self._on_hello,
+            on_goodbye=self._on_goodbye,
+            on_end=self._on_end,
+        )
+        if not exchange.upgrade(frames.PROTOCOL, opened):
+            raise refuse(Code.UNAVAILABLE, "this connection cannot become a link: it has other requests, or is closing")
+        self._links.append(opened)
 
     def _on_hello(self, opened: Link) -> None:
         if opened.peer is not None and opened.peer.serves:
@@ -104,7 +98,7 @@ class Links:
 
     def request(self, request: HttpRequest, timeout: float, done: Done) -> Callable[[], None]:
         if self._serving:
-            first = min(self._serving, key=self._reluctance)
+            first = self._serving[0] if len(self._serving) == 1 else min(self._serving, key=self._reluctance)
             if self._port is not None and self.beside_port:
                 return _Either(self._port, self._listens, request, timeout, done).ask(first)
             return first.request(request, timeout, done)
@@ -119,8 +113,8 @@ class Links:
     async def look(
         self, timeout: float, probe_port: Callable[[], Awaitable[Probed]] | None, *, expected: bool
     ) -> Probed:
-        """Probe the app, over its links and at its port. `probe_port` None: it has no port. `expected`: as of
-        `judge`."""
+        """Probe the app over its links and at its port. `probe_port` is None for an app without a port. `expected` is
+        as in `judge`."""
         if probe_port is not None and not self.serves:
             return await probe_port()
         found = await self.probe(timeout)
@@ -130,7 +124,7 @@ class Links:
         return at_port._replace(wants_less=at_port.wants_less or found.wants_less)
 
     async def probe(self, timeout: float) -> Probed:
-        """How the app is: well if one link says so, and given less work if one link asks for less."""
+        """Ping all serving links. The app is well if any link says so, and gets less work if any link asks for less."""
         asked = list(self._serving)
         if not asked:
             return Probed("the app has no link open")
@@ -144,8 +138,8 @@ class Links:
         return Probed(fault, any(each.less for each in said))
 
     def judge(self, at_port: Probed, *, expected: bool) -> Probed:
-        """How an app is that is well over its links and is `beside_port`. `expected`: there is a server at the port,
-        whatever the probe says."""
+        """The health of an app that is well over its links and is `beside_port`. `expected` means that a server is
+        known to be at the port, whatever the probe says."""
         self._listens = self._listens or expected or not at_port.fault
         waited = asyncio.get_running_loop().time() - self._since
         return at_port if self._listens or waited < PORT_WITHIN else Probed()
@@ -186,8 +180,8 @@ class _Either:
         self._cancel = self._port.request(self._request, left, partial(self._on_port, outcome))
 
     def _on_port(self, before: HttpResponse, outcome: HttpResponse | Failed) -> None:
-        """The link's answer stands if nobody listens at the port, and if it is a document of the SDK that the server
-        there does not have."""
+        """The link's answer stands if nobody listens at the port, or if it is a document of the SDK for which the port
+        answers 404."""
         if isinstance(outcome, Failed):
             nobody = outcome.failure is Failure.REFUSED and not self._listens
         else:
@@ -207,7 +201,3 @@ def _upgrade_required() -> HttpResponse:
     response = problem(UPGRADE_REQUIRED, "Upgrade Required", detail)
     response.headers.append((b"Upgrade", frames.PROTOCOL.encode()))
     return response
-
-
-def _nobody(exchange: LinkExchange) -> None:
-    exchange.respond(Problem(Code.UNAVAILABLE, "the sidecar is starting").as_response())

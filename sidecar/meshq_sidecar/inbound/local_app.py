@@ -1,13 +1,24 @@
-"""The local app as the receiving side sees it: a message becomes a request to the app, and the app's answer or failure
-comes back."""
+"""Turns a message into a request to the local app, and reports the app's answer or failure."""
 
 import asyncio
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sized
+from dataclasses import astuple, dataclass
 from functools import partial
 from http import HTTPStatus
 
-from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, Mount, carry, header, lead_back
+from meshq.core.http import (
+    Failed,
+    Failure,
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    Mount,
+    carry,
+    has_links,
+    header,
+    lead_back,
+)
 from meshq.core.message import Request
 from meshq.core.reports import Work
 from meshq.ports import Clock, HttpClient, Metrics
@@ -25,12 +36,12 @@ class BreakOff:
         self.there = there
         """Requests that were at the app."""
         self.cut_off = 0
-        """Those of them that ended by this break."""
+        """How many of those requests this break ended."""
 
     @property
     def of_many(self) -> bool:
-        """Whether a process ended with everything that it had. If the app has several processes, each had its share. If
-        only handlers break off, each for its own reason, hardly a quarter of all does so in one moment."""
+        """Whether a process of the app died with all its requests; each of several processes has a share. Handlers that
+        fail one by one hardly ever break a quarter of all requests in one moment."""
         return self.cut_off > 1 and 4 * self.cut_off >= self.there
 
 
@@ -39,7 +50,7 @@ Pull = Callable[[], bool]
 
 
 class Gate:
-    """Room at the app: at most so many requests at once, whatever queues they came from.
+    """Room at the app: at most `limit` requests at once, whatever queues they came from.
 
     Each owner of waiting requests registers once with `pull`. When there is room, the owners are asked in turn, so that
     neither waited calls nor durable messages can shut out the other."""
@@ -73,7 +84,7 @@ class Gate:
         self.in_flight -= 1
 
     def fill(self) -> None:
-        """A request that begins may end at once and call this again, so calls do not nest."""
+        """Begin waiting requests while there is room. A request may end at once, so a nested call does nothing."""
         if self._filling:
             return
         self._filling = True
@@ -87,13 +98,17 @@ class Gate:
             self._filling = False
 
 
+@dataclass(slots=True)
 class _Count:
-    __slots__ = ("busy", "errors", "failed", "handled", "last_failure", "returned", "squares")
+    """The fields of reports.Work, in its order."""
 
-    def __init__(self) -> None:
-        self.busy = self.squares = 0.0
-        self.handled = self.failed = self.returned = self.errors = 0
-        self.last_failure = ""
+    busy: float = 0.0
+    squares: float = 0.0
+    handled: int = 0
+    failed: int = 0
+    returned: int = 0
+    last_failure: str = ""
+    errors: int = 0
 
 
 class WorkCounts:
@@ -116,7 +131,7 @@ class WorkCounts:
             count.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.failure.value
 
     def answered(self, topic: str, answer: HttpResponse) -> None:
-        """Somebody who waits gets this answer, so that nothing is tried again."""
+        """Count an answer that goes to a waiting caller, and so is not tried again."""
         if answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR and (count := self._topics.get(topic)) is not None:
             count.errors += 1
             count.last_failure = str(answer.status)
@@ -126,7 +141,7 @@ class WorkCounts:
         self._topics[topic].returned += 1
 
     def comes_back(self, topic: str, at: float) -> None:
-        """A message waits in the broker until `until`, in seconds of the clock that `retrying` is asked with."""
+        """A message waits in the broker until `at`, in seconds of the same clock as in `retrying`."""
         self._retrying[topic][int(at)] += 1
 
     def retrying(self, now: float) -> dict[str, int]:
@@ -140,23 +155,17 @@ class WorkCounts:
 
     @property
     def total(self) -> tuple[float, int]:
-        """Seconds at the app, and messages, of all topics."""
+        """The seconds at the app and the number of messages, summed over all topics."""
         counts = self._topics.values()
         return sum(count.busy for count in counts), sum(count.handled for count in counts)
 
     def by_topic(self) -> dict[str, Work]:
-        return {
-            topic: Work(
-                *(count.busy, count.squares, count.handled, count.failed),
-                *(count.returned, count.last_failure, count.errors),
-            )
-            for topic, count in self._topics.items()
-        }
+        return {topic: Work(*astuple(count)) for topic, count in self._topics.items()}
 
 
 class LocalApp:
-    """At most `limit` requests are there at once. `timeout` in seconds. `token`: by which the app knows its sidecar, ""
-    for none. `host`: the Host that the app sees, "" for the caller's."""
+    """The app gets at most `limit` requests at once. `timeout` is in seconds. The app recognises its sidecar by `token`
+    ("" for none). `host` replaces the caller's Host, unless it is empty."""
 
     def __init__(
         self,
@@ -189,7 +198,7 @@ class LocalApp:
         return self._keys.get(hash(key)) is not None
 
     def ask(self, request: Request, source: Source, sender: Origin, done: Done) -> None:
-        """Takes a place at the gate until `done` was called, once."""
+        """Takes a place at the gate until `done` has been called, exactly once."""
         self.gate.enter()
         if request.unversioned:
             self.on_unversioned(source.topic)
@@ -200,7 +209,7 @@ class LocalApp:
         target = request.target if source.path is None else source.path
         outgoing = HttpRequest(request.method.encode(), target, headers, request.body)
         if request.prefix:
-            done = partial(_answer_mounted, self._mount(request), done)
+            done = partial(self._answer_mounted, request, done)
         answered = partial(self._on_outcome, source.topic, told, self._clock.monotonic(), done)
         self._client.request(outgoing, self.timeout, answered)
 
@@ -225,7 +234,7 @@ class LocalApp:
             if refused:
                 self.on_refused()
         finally:
-            # The place is free only now, so that what follows from this request waits its turn.
+            # The place is free only now, so that requests that follow from this one wait their turn.
             self.gate.leave()
             self.gate.fill()
 
@@ -262,12 +271,9 @@ class LocalApp:
             added.append((b"Meshq-App-Token", self._token))
         return headers + added
 
-    def _mount(self, request: Request) -> Mount:
-        host = header(request.headers, b"host") or b""
-        return Mount(request.prefix, host, self._host or host, request.target)
-
-
-def _answer_mounted(mount: Mount, done: Done, outcome: HttpResponse | Failed) -> None:
-    if isinstance(outcome, HttpResponse):
-        outcome = outcome._replace(headers=lead_back(outcome.headers, mount))
-    done(outcome)
+    def _answer_mounted(self, request: Request, done: Done, outcome: HttpResponse | Failed) -> None:
+        if isinstance(outcome, HttpResponse) and has_links(outcome.headers):
+            host = header(request.headers, b"host") or b""
+            mount = Mount(request.prefix, host, self._host or host, request.target)
+            outcome = outcome._replace(headers=lead_back(outcome.headers, mount))
+        done(outcome)

@@ -6,12 +6,12 @@ body as it is and the properties as headers (core/plain.py). A subscription to a
 template for the path.
 
 `OwnPolicy` applies the route policy of this service on the receiving side: who may call it, and how often a message is
-tried. It is asked for every message, so that a change counts from the next message on. The broker proves who a caller
-is if every service has a broker user of its own name. Then an unproved caller is refused too, because anybody could
-claim an allowed name. Where nothing is proved, the caller's claim counts.
+tried. It is asked for every message, so a change applies from the next message on. The broker proves who a caller is if
+every service has a broker user of its own name. Then an unproved caller is refused too, because anybody could claim an
+allowed name. Where nothing is proved, the caller's claim counts.
 
-The tools of an operator are callers too: `meshq call` and the control API reach a service with an `allow` only if that
-names `meshq-control`. A replayed dead letter counts as its first sender's, so it may do what that sender may do now.
+The tools of an operator are callers too: `meshq call` and the control API reach a service with an `allow` only if the
+list names `meshq-control`. A replayed dead letter has the present rights of its first sender.
 
 `Intake` limits how much comes in: the bytes at once, and the size of each message. The broker counts messages, not
 bytes, so the number of fetched messages follows from their recent sizes. If that estimate was too low, the messages
@@ -26,14 +26,14 @@ from functools import partial
 from hashlib import sha256
 from itertools import chain, count
 from secrets import token_hex
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Failed, Headers, HttpResponse, carry
 from meshq.core.message import CONTENT_TYPE, DecodeError, Message, Request, Which, decode, is_id
 from meshq.core.names import OPERATOR, BadName, Version
 from meshq.core.plain import Lacking, PathTemplate, fields
-from meshq.core.policy import Policy, RetryPolicy
+from meshq.core.policy import RetryPolicy
 from meshq.core.selectors import Selector, parse_selector
 from meshq.core.sizes import SMALL, Held, Memory
 from meshq.core.subscriptions import Existing
@@ -47,23 +47,24 @@ from meshq_sidecar.inbound.idempotency import Token
 class Source(NamedTuple):
     queue: str
     topic: str
-    """That of the service, which gets the dead letters."""
+    """The topic of the service, which gets the dead letters."""
     path: bytes | None = None
-    """Where at the app; None if each message says so."""
+    """The path at the app; None if each message names its own."""
     accepts: Callable[[Request], bool] | None = None
     """A subscription's filter; messages that it does not take are acknowledged."""
     ordered: bool = False
     """Whether messages with the same key are handled in order."""
     reader: str = ""
-    """For a subscription: who handles each event once for its idempotency key (core/subscriptions.py)."""
+    """For a subscription: the subscriber for which each idempotency key is handled once (core/subscriptions.py)."""
     results: bool = False
-    """Whether it has the results of this service's own requests, which are taken also while the app is not ready."""
+    """Whether the queue holds the results of this service's own calls. They are taken even while the app is not
+    ready."""
     template: PathTemplate | None = None
-    """Where at the app, for messages of clients without meshq."""
+    """The path at the app for messages of clients without meshq."""
     own_queue: str = ""
-    """For a queue that belongs to others: ours, for its messages that are tried again."""
+    """For a queue that belongs to others: our own queue for the messages that are tried again."""
     method: str = "POST"
-    """Of the request, if there is a `template`."""
+    """The method of the request, if there is a `template`."""
     opened: Callable[[Request], Request] | None = None
     """Takes messages of such clients out of their envelope. Raises Lacking."""
     answers: bool = True
@@ -71,17 +72,12 @@ class Source(NamedTuple):
     celery: bool = False
     """These messages are tasks of Celery."""
     dead_letters: Existing | None = None
-    """Where such clients want their dead messages."""
+    """Where such clients want their dead letters."""
 
     @property
     def calls(self) -> bool:
         """Whether the queue holds calls of others, so that the policy of this service says who may send them."""
         return self.path is None and self.template is None and not self.results
-
-
-class SelectedRequest(NamedTuple):
-    request: Request
-    selector: Selector | None
 
 
 def read(delivery: Delivery, source: Source) -> list[Message]:
@@ -95,7 +91,7 @@ def read(delivery: Delivery, source: Source) -> list[Message]:
         raise DecodeError(str(lacking)) from lacking
 
 
-def asked(message: Message, source: Source) -> SelectedRequest:
+def asked(message: Message, source: Source) -> tuple[Request, Selector | None]:
     """Raises DecodeError for a record that is no request or may not be in this queue, and for an invalid selector."""
     if not isinstance(message, Request):
         raise DecodeError(f"a {type(message).__name__} lies in a queue for requests")
@@ -105,13 +101,13 @@ def asked(message: Message, source: Source) -> SelectedRequest:
     elif message.method != "POST":
         raise DecodeError(f"an event comes as a {message.method}, and can only be a POST")
     try:
-        return SelectedRequest(message, parse_selector(message.selector) if message.selector else None)
+        return message, (parse_selector(message.selector) if message.selector else None)
     except BadName as error:
         raise DecodeError(f"field s: {error}") from error
 
 
 def as_request(delivery: Delivery) -> Request:
-    """Its id is the message's own, if that is a valid id."""
+    """The request for a plain message. It keeps the message's id, if that is valid."""
     headers = carry(fields(delivery.properties())).headers
     ident = delivery.message_id if is_id(delivery.message_id) else f"{FOREIGN}{_PROCESS}{next(_numbers)}"
     return Request(ident, "POST", b"/", [(b"Host", b"localhost"), *headers], delivery.body, "")
@@ -124,8 +120,8 @@ _COUNTS = frozenset({b"x-delivery-count", b"x-acquired-count"})
 
 
 def stable_id(request: Request) -> str:
-    """The id of a plain message. Without one of its own it gets one that follows from all that it has, so that it is known
-    when it is delivered again. Two messages that are the same in everything are then one to us, which does no harm."""
+    """The id of a plain message. A message without one gets a hash of its content, so that a redelivery is recognised.
+    Two identical messages then share an id, which does no harm."""
     if not request.id.startswith(FOREIGN):
         return request.id
     parts = [request.body or b"", *chain.from_iterable(_lasting(request))]  # the one Host tells where the body ends
@@ -133,8 +129,8 @@ def stable_id(request: Request) -> str:
 
 
 def content_of(delivery: Delivery) -> int:
-    """The same number for every delivery of one message. Clients without meshq may give two messages the same id, and the
-    same body too."""
+    """The same number for every delivery of one message. Clients without meshq may give two messages the same id, and
+    the same body too."""
     if delivery.content_type != CONTENT_TYPE:
         with suppress(DecodeError):  # its properties are unreadable
             return hash((delivery.body, *_lasting(as_request(delivery))))
@@ -147,7 +143,7 @@ def _lasting(request: Request) -> Headers:
 
 
 class Identity(NamedTuple):
-    """Who sent a message, and whether the broker proves it."""
+    """This instance."""
 
     service: str
     version: Version
@@ -158,6 +154,8 @@ class Identity(NamedTuple):
 
 
 class Origin(NamedTuple):
+    """Who sent a message, and whether the broker proves it."""
+
     name: str
     proved: bool
     answered: bool = True
@@ -168,10 +166,15 @@ class Origin(NamedTuple):
         """The scope of the sender's idempotency keys. Nobody gets the answers of another by claiming its name."""
         return self.name if self.proved else f"?{self.name}"
 
+    @property
+    def proved_name(self) -> str:
+        return self.name if self.proved else ""
+
     def own(self, reply_to: str) -> str:
         """`reply_to` if answers sent there reach the sender, otherwise "". This service has rights that the sender may
         lack, and nobody may borrow them."""
-        return reply_to if self.answered and self.name and answered_service(reply_to) == self.name else ""
+        reaches = reply_to and self.answered and self.name and answered_service(reply_to) == self.name
+        return reply_to if reaches else ""
 
 
 def sender_of(request: Request, user: str, own_service: str, proves: bool) -> Origin:
@@ -193,14 +196,14 @@ class Job:
     selector: Selector | None
     sender: Origin
     received: float
-    """When it came, in seconds of the monotonic clock, like `since`."""
+    """When the job came, in seconds of the monotonic clock, like `since`."""
     which: Which = field(init=False)
     """Identifies the message in the queue; `request` may be a later attempt."""
     reply_to: str = field(init=False)
     since: float = 0.0
-    """When it went to the app."""
+    """When the job went to the app."""
     lost: int = 0
-    """For waited calls: how many receivers that may have started it were lost with it, by the broker's count."""
+    """For a waited call: the broker's count of lost receivers that may have started it."""
     token: Token | None = None
     ended: Callable[[], None] | None = None
     """Called when the job is settled, if others wait for that."""
@@ -211,8 +214,8 @@ class Job:
 
 
 class OwnPolicy:
-    """`pictures` have the present policy of `service`; `retry` counts where the policy says nothing else. `proves`:
-    callers can be proved here."""
+    """`pictures` hold the present policy of `service`. `retry` applies unless the policy has its own. `proves` means
+    that the broker proves who a caller is."""
 
     def __init__(self, service: str, pictures: Pictures, retry: RetryPolicy, *, proves: bool) -> None:
         self._service = service
@@ -220,16 +223,13 @@ class OwnPolicy:
         self._retry = retry
         self._proves = proves
 
-    def _policy(self) -> Policy | None:
-        return self._pictures.picture.policies.get(self._service)
-
     @property
     def retry(self) -> RetryPolicy:
-        policy = self._policy()
+        policy = self._pictures.picture.policies.get(self._service)
         return self._retry if policy is None or policy.retry is None else policy.retry
 
     def refusal(self, sender: Origin) -> Problem | None:
-        policy = self._policy()
+        policy = self._pictures.picture.policies.get(self._service)
         if policy is None or policy.allow is None:
             return None
         name = sender.name or "a caller without a name"
@@ -244,8 +244,8 @@ class OwnPolicy:
         return Problem(Code.DENIED, f"the route policy of {policy.service} does not allow calls of {name}")
 
     def refusal_unread(self, user: str) -> Problem | None:
-        """The `refusal` of a message that cannot be read: only the broker says who published it, which is not its first
-        sender if this service or an operator published it again."""
+        """The `refusal` of an unreadable message. Only its publisher is known, and that is not its first sender if this
+        service or an operator published it again."""
         if not self._proves or user in (self._service, OPERATOR):
             return None
         return self.refusal(Origin(user, bool(user)))
@@ -262,12 +262,18 @@ def alone(delivery: Delivery) -> bool:
 
 
 class _Shared:
-    """The delivery of a pack: acknowledged once each of its messages is, put back if one is."""
+    """The delivery of a pack. Once all its messages are settled it is acknowledged, or requeued if any of them was."""
 
     def __init__(self, delivery: Delivery, messages: int) -> None:
         self._delivery = delivery
         self._left = messages
         self._requeue = False
+        # Each message of the pack asks for these, and `__getattr__` is ten times as slow.
+        self.reply_to, self.redelivered = delivery.reply_to, delivery.redelivered
+
+    @property
+    def live(self) -> bool:
+        return self._delivery.live
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._delivery, name)
@@ -291,7 +297,7 @@ class _Shared:
 CONSUMER_TIMEOUT = 30 * 60.0
 """Seconds, as in broker-config/rabbitmq.conf."""
 MOST = 10_000
-"""More than the broker can deliver again after one loss (the prefetch of every queue)."""
+"""More messages than the broker can deliver again after one lost connection (the prefetch of all queues)."""
 
 
 class Recent:
@@ -311,16 +317,14 @@ class Recent:
         number, until = self._numbers.get(which, (None, 0.0))
         return number if self._clock.monotonic() < until else None
 
-    def pop(self, which: Hashable) -> int | None:
-        number = self.get(which)
+    def forget(self, which: Hashable) -> None:
         self._numbers.pop(which, None)
-        return number
 
 
 COPIES = 2
 """Copies of a body while its message is here: as it came, and as it goes to the app. An answer has two as well."""
 COPIES_OF_RESULT = 6
-"""Copies of a result: on its way to the store it is also written into a record, a command and a buffer."""
+"""Copies of a result, which is also written into a record, a command and a buffer on its way to the store."""
 SLOWLY = 0.8
 """The part of the remembered message size that each look keeps."""
 REGAINED = 1.05
@@ -328,14 +332,14 @@ REGAINED = 1.05
 
 
 class Intake:
-    """`most`: bytes for fetched messages and their answers; `max_body`: of one message. `changed` is called when `full`
-    or `over` changed."""
+    """`most` limits the bytes of fetched messages and their answers, `max_body` those of one message. `changed` is
+    called when `full` or `over` changes."""
 
     def __init__(self, most: int, max_body: int) -> None:
         self.most = most
         self.max_body = max_body
         self.full = False
-        """Whether nothing is to be fetched."""
+        """Whether fetching must stop."""
         self.over = False
         """Whether answers took more than the bound: then only one message is at the app at once, until there is
         room."""
@@ -344,19 +348,21 @@ class Intake:
         self.changed: Callable[[], None] = lambda: None
         self._memory = Memory(most)
         self._came = self._bytes = 0
-        """The sizes since the last look."""
+        """The messages and bytes since the last look."""
         self._size = 0.0
         self._put_off: list[Callable[[], None]] = []
         self._share = 1.0
-        """The part of the bound for one queue, because nobody knows how many queues have large messages."""
+        """The share of the bound that one queue gets. It adapts, because any number of queues may have large
+        messages."""
 
     @property
     def held(self) -> int:
-        """Bytes, now."""
+        """The bytes held now."""
         return self._memory.held
 
     def take(self, delivery: Delivery, copies: int = COPIES) -> bool:
-        """Whether there is room for the message. If not, it must go back, after its queue was told to stop."""
+        """Take room for the message. Without room the intake becomes `full` and this returns False: return the
+        message."""
         size = len(delivery.body)
         self._came += 1
         self._bytes += size
@@ -369,8 +375,8 @@ class Intake:
         return True
 
     def put_off(self, delivery: Delivery) -> Delivery:
-        """Like `take`, but a message without room is settled only when there is room: until then its consumer stays and
-        the broker sends nothing more."""
+        """Wrap a delivery without room, so that it is settled only when there is room again. Until then it fills its
+        consumer's prefetch, and the broker sends nothing more."""
         return cast(Delivery, _PutOff(self, delivery))
 
     def settle(self, settle: Callable[[], None]) -> None:
@@ -390,7 +396,7 @@ class Intake:
                 self._fill()
 
     def look(self) -> None:
-        """To be called once a second."""
+        """Call this once a second."""
         self._share = min(1.0, self._share * REGAINED)
         self._measure()
 
@@ -425,7 +431,7 @@ class Intake:
 class _PutOff:
     def __init__(self, intake: Intake, delivery: Delivery) -> None:
         self._intake = intake
-        self._delivery: Any = delivery
+        self._delivery = delivery
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._delivery, name)

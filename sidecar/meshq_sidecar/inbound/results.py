@@ -7,7 +7,6 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
 
 from meshq.core.message import Fault, Request, Response, encode
 from meshq.core.results import as_callback, as_result, asked_for, service_of
@@ -22,27 +21,14 @@ TRY_AGAIN = 1.0
 """Seconds."""
 
 Stored = Callable[[Request | None], None]
-"""Called once the result may be acknowledged, with a result to post to the app first, if there is one."""
-
-
-class _Result(NamedTuple):
-    message: Response | Fault
-    user_id: str
-    stored: Stored
+"""Called once the result may be acknowledged. It gets the callback to post to the app first, if any."""
 
 
 class Results:
     """`secret` is the broker's (ports.Broker). `proves`: every service has a broker user of its own name."""
 
     def __init__(
-        self,
-        store: Store,
-        clock: Clock,
-        metrics: Metrics,
-        service: str,
-        secret: bytes,
-        *,
-        proves: bool,
+        self, store: Store, clock: Clock, metrics: Metrics, service: str, secret: bytes, *, proves: bool
     ) -> None:
         self._store = store
         self._clock = clock
@@ -50,7 +36,7 @@ class Results:
         self._service = service
         self._secret = secret
         self._proves = proves
-        self._waiting: deque[_Result] = deque()
+        self._waiting: deque[tuple[Response | Fault, str, Stored]] = deque()
         self._workers = 0
         self._away = False
         self._tasks = Tasks()
@@ -61,7 +47,7 @@ class Results:
 
     def take(self, message: Response | Fault, user_id: str, stored: Stored) -> None:
         """`user_id`: the sender according to the broker."""
-        self._waiting.append(_Result(message, user_id, stored))
+        self._waiting.append((message, user_id, stored))
         if self._workers < WORKERS:
             self._workers += 1
             self._tasks.start(self._work(), "store results")
@@ -69,14 +55,13 @@ class Results:
     async def _work(self) -> None:
         try:
             while self._waiting:
-                result = self._waiting.popleft()
-                callback = await self._keep(result)
-                result.stored(callback)
+                message, user_id, stored = self._waiting.popleft()
+                stored(await self._keep(message, user_id))
         finally:
             self._workers -= 1
 
-    async def _keep(self, result: _Result) -> Request | None:
-        message, user_id, _ = result
+    async def _keep(self, message: Response | Fault, user_id: str) -> Request | None:
+        """Store the result. Returns the callback to the app, if one is due."""
         called = user_id if self._proves else service_of(message)
         asked = asked_for(self._secret, message.id, called, message.callback)
         while True:
@@ -93,10 +78,12 @@ class Results:
                 status = as_result(message, "GET").status
                 await self._store.completed(self._service, message.id, called, encode(message), status)
             except StoreAway as error:
-                self._say(str(error))
+                if not self._away:
+                    logger.warning("results wait in their queue: %s", error)
+                self._away = True
                 await asyncio.sleep(TRY_AGAIN)
             else:
-                self._say("")
+                self._away = False
                 break
         if not message.callback:
             return None
@@ -111,8 +98,3 @@ class Results:
         """Whether the store knows this call, for calls from before the broker's password was changed."""
         record = await self._store.request(self._service, ident)
         return record is not None and record.called == called
-
-    def _say(self, fault: str) -> None:
-        if fault and not self._away:
-            logger.warning("results wait in their queue: %s", fault)
-        self._away = bool(fault)

@@ -1,9 +1,9 @@
 """How a delivery is settled. First everything that follows from it (a result, a retry, a dead letter) is published and
-confirmed, then it is acknowledged. Whatever is lost in between, the message is still in its queue.
+confirmed, then it is acknowledged. If anything fails in between, the message is still in its queue.
 
-If the broker does not take a publication now, it is kept and tried again. When the connection is lost, the broker
-delivers the message again; if it comes back to this sidecar, the publications go on for the new delivery and the app is
-not asked twice. If this service lacks the right to publish a result, a dead letter keeps the result and the message is
+A publication that the broker does not take is kept and tried again. When the connection is lost, the broker delivers
+the message again; if it comes back to this sidecar, the publications go on for the new delivery and the app is not
+asked twice. If this service lacks the right to publish a result, a dead letter keeps the result and the message is
 settled.
 
 Results to one service that are ready in the same turn of the event loop leave as one message (a pack)."""
@@ -41,13 +41,14 @@ logger = logging.getLogger(__name__)
 TRY_AGAIN, MOST_AGAIN = 1.0, 15.0
 """Seconds before a refused publication is tried again, doubled up to the second number."""
 FULL_AGAIN = 0.05
-"""The same if only the window of unconfirmed messages was full."""
+"""The same pause if only the window of unconfirmed messages was full."""
 WITH_OTHERS = 5
 """Attempts to publish a dead letter to an exchange of others, whose queue may be electing a leader."""
 ANSWERS = (topology.REPLIES, "")
 """Exchanges for answers: to services, and to clients without meshq."""
 DIRECT = "amq.rabbitmq.reply-to."
-"""Of an answer to such a place RabbitMQ says that no queue took it, also when its client got it (direct reply-to)."""
+"""The prefix of RabbitMQ's direct reply-to. The broker reports such an answer as unroutable even if the client got
+it."""
 
 
 @dataclass(eq=False)
@@ -57,17 +58,17 @@ class Move:
     which: Which
     delivery: Delivery
     topic: str = ""
-    """That of the service, which would get the dead letter."""
+    """The topic of the service, which would get the dead letter."""
     ended: Callable[[], None] | None = None
     """Called once the message is acknowledged, or the broker has it again."""
     left: int = 0
     buried: bool = False
     unheard: Callable[[], None] | None = None
-    """Called instead if no client gets the answer. The message is not over then."""
+    """Called instead of `ended` if no client gets the answer. The message stays unsettled then."""
     less: Callable[[], Publication] | None = None
-    """Makes what a client without meshq gets instead of an answer that is too large."""
+    """Makes the substitute for a plain answer that is too large."""
     plain_letter: Publication | None = None
-    """The dead letter for an exchange or a queue of others. The mesh keeps its own only if that does not take this one."""
+    """The dead letter for an exchange or a queue of others. The mesh keeps its own only if this one is not taken."""
 
     @property
     def ident(self) -> str:
@@ -88,7 +89,7 @@ def by_id(ident: str) -> Which:
 
 
 class Settler:
-    """`denial`: exchange and routing key -> why this service may not publish there, as far as is known now."""
+    """`denial(exchange, key)` says why this service may not publish there, as far as is known."""
 
     def __init__(
         self,
@@ -106,21 +107,19 @@ class Settler:
         """Called whenever the last move has ended."""
         self.denial = denial
         self.buries = True
-        """Whether the service has a queue for dead letters. Without one it takes only waited calls, and a dead one is only logged."""
+        """Whether the service has a queue for dead letters. Without one it takes only waited calls, and just logs the
+        dead ones."""
         self._timers = Timers()
         self._moves: set[Move] = set()
         self._by_key: dict[tuple[str, Which], Move] = {}
         self._over = Recent(clock)
         """Settled messages that could not be acknowledged."""
         self._results: dict[str, list[tuple[bytes, Move]]] = {}
-        """reply_to -> results of this turn"""
+        """reply_to -> the results of this turn of the event loop."""
 
     @property
     def idle(self) -> bool:
         return not self._moves
-
-    def __len__(self) -> int:
-        return len(self._moves)
 
     def close(self) -> None:
         """Nothing is tried again after this. Messages that are not settled stay in their queues."""
@@ -136,14 +135,14 @@ class Settler:
     def again(self, move: Move, request: Request, delay: int, reply_to: str, priority: int | None) -> None:
         """Send the message back to its queue as `request`, after `delay` seconds in the broker."""
         key = topology.delay_key(delay, move.delivery.queue)
-        self._publish_all(
-            move,
-            Publication(topology.DELAY, key, encode_request(request), request.id, "retry", reply_to, None, priority),
-        )
+        copy = Publication(topology.DELAY, key, encode_request(request), request.id, "retry", reply_to, None, priority)
+        self.publish_all(move, copy)
 
-    def answer(self, move: Move, answer: Publication) -> None:
-        """The message is handled: send the answer to a client without meshq."""
-        self._publish_all(move, answer)
+    def publish_all(self, move: Move, *publications: Publication) -> None:
+        """Acknowledge the message once the broker has confirmed all `publications`."""
+        self._begin(move, len(publications))
+        for publication in publications:
+            self._publish([move], publication, 0)
 
     def bury(
         self,
@@ -155,8 +154,8 @@ class Settler:
         request: Request | None = None,
     ) -> None:
         """Send the message to the dead letters of its topic, and a result that says so to its sender. The dead letter
-        keeps `request` instead of a message of another publisher, which a replay could not restore, and where the last
-        attempt left something for the next one."""
+        holds `request` instead of the delivered body in two cases: a replay could not restore a message of another
+        publisher, and `Meshq-Again` must reach the next attempt."""
         delivery = move.delivery
         rewritten = request is not None and (delivery.content_type != CONTENT_TYPE or request.again)
         body = encode_request(request) if request is not None and rewritten else delivery.body
@@ -165,7 +164,7 @@ class Settler:
         if not self.buries:
             self.end(move)
         elif move.plain_letter is None:
-            self._publish_all(move, letter, *results)
+            self.publish_all(move, letter, *results)
         else:
             self._begin(move, 1 + len(results))
             self._bury_with_others(move, move.plain_letter, letter, WITH_OTHERS)
@@ -187,22 +186,26 @@ class Settler:
         self._metrics.count("later_version")
         ident = _id_of(delivery)
         waits = envelope(delivery, ident, why, since_ms, self._clock.mesh_ms(), self._identity)
-        self._publish_all(Move(by_id(ident), delivery, topic), waits)
+        self.publish_all(Move(by_id(ident), delivery, topic), waits)
 
     def end(self, move: Move) -> None:
-        self._moves.add(move)
-        self._end(move)
+        """Acknowledge the message: nothing more follows from it."""
+        if move.delivery.live:
+            move.delivery.ack()
+        else:
+            self._over.put(move.key, content_of(move.delivery))
+        self._let_go(move, move.ended)
 
     def goes_on(self, which: Which, delivery: Delivery) -> bool:
         """Whether this message, delivered again, is on its way out already. If so, it goes on with this delivery."""
         key, content = (delivery.queue, which), content_of(delivery)
         if self._over.get(key) == content:
-            self._over.pop(key)
+            self._over.forget(key)
             delivery.ack()
             return True
         move = self._by_key.get(key)
         if move is None or move.delivery.live or content_of(move.delivery) != content:
-            return False  # a second message of the sender with this id, if live
+            return False  # if the first is live, the sender sent a second message with this id
         move.delivery = delivery
         return True
 
@@ -214,7 +217,7 @@ class Settler:
     def _dead_letter(
         self, move: Move, why: Bury, queue: str, body: bytes, attempts: int, sender: Origin
     ) -> Publication:
-        """`queue`: where the message was, or the routing key that it could not be sent with."""
+        """`queue` is the message's queue, or the routing key to which it could not be sent."""
         logger.error("a message of %s is dead (%s): %s", move.delivery.queue, why.reason, why.detail)
         self._metrics.count(f"dead_lettered:{why.reason}")
         move.buried = True
@@ -229,7 +232,7 @@ class Settler:
             why.status,
             why.excerpt,
             attempts,
-            sender.name if sender.proved else "",
+            sender.proved_name,
         )
         body, reply_to = encode_dead_letter(letter), move.delivery.reply_to
         return Publication(topology.DEAD, topology.dead_queue(move.topic), body, move.ident, "dead", reply_to)
@@ -257,19 +260,13 @@ class Settler:
         else:
             self._broker.publish(plain, on_fate)
 
-    def _publish_all(self, move: Move, *publications: Publication) -> None:
-        self._begin(move, len(publications))
-        for publication in publications:
-            self._publish([move], publication, 0)
-
     def _send_results(self) -> None:
         turn, self._results = self._results, {}
         for reply_to, records in turn.items():
             for group in groups(records, lambda result: len(result[0]), PACK_ANSWERS):
-                body = group[0][0] if len(group) == 1 else b"".join([record for record, _ in group])
-                first = group[0][1]
-                publication = Publication(topology.REPLIES, reply_to, body, first.ident, "result")
-                self._publish([move for _, move in group], publication, 0)
+                bodies, moves = zip(*group, strict=True)
+                publication = Publication(topology.REPLIES, reply_to, b"".join(bodies), moves[0].ident, "result")
+                self._publish(list(moves), publication, 0)
 
     def _publish(self, moves: list[Move], publication: Publication, tries: int) -> None:
         if publication.exchange in ANSWERS:
@@ -315,7 +312,7 @@ class Settler:
             self._one_less(move)
 
     def _publish_less(self, moves: list[Move], publication: Publication, tries: int) -> None:
-        """Publish a smaller version of what the broker finds too large."""
+        """Publish a smaller version of a message that is too large for the broker."""
         size = len(publication.body)
         if moves[0].less is not None:
             instead, moves[0].less = moves[0].less, None
@@ -339,10 +336,11 @@ class Settler:
     def _one_less(self, move: Move) -> None:
         move.left -= 1
         if move.left == 0:
-            self._end(move)
+            self.end(move)
 
     def _retry(self, moves: list[Move], publication: Publication, tries: int, fate: Published) -> None:
-        """Also for a delivery whose connection is gone: the message is handled, but any instance may get it again."""
+        """Try again later, even if the delivery's connection is gone: the message is handled, but any instance may get
+        it again."""
         if tries == 0 and fate in (Published.UNROUTABLE, Published.REFUSED):
             logger.error(
                 "the %s of a message of %s was not taken (%s): exchange %s, key %s; trying again",
@@ -350,13 +348,6 @@ class Settler:
             )  # fmt: skip
         delay = FULL_AGAIN if fate is Published.FULL else min(TRY_AGAIN * 2**tries, MOST_AGAIN)
         self._timers.later(delay, self._publish, moves, publication, min(tries + 1, 8))
-
-    def _end(self, move: Move) -> None:
-        if move.delivery.live:
-            move.delivery.ack()
-        else:
-            self._over.put(move.key, content_of(move.delivery))
-        self._let_go(move, move.ended)
 
     def _unheard(self, move: Move) -> None:
         """Nobody gets the answer."""
@@ -367,7 +358,7 @@ class Settler:
 
     def _let_go(self, move: Move, then: Callable[[], None] | None) -> None:
         self._moves.discard(move)
-        if self._by_key.get(move.key) is move:
+        if self._by_key and self._by_key.get(move.key) is move:
             del self._by_key[move.key]
         if then is not None:
             then()
@@ -378,8 +369,8 @@ class Settler:
 def give_back(broker: Broker, topic: str, delivery: Delivery, copy: Request) -> bool:
     """Put a waited call back into its queue, as a copy. A requeue would set the broker's flag for a redelivery, and a
     call that must not be repeated is refused with that flag; the copy also carries the counts of attempts. `copy` is
-    the call with the time that it has left. If nothing can be published now, the call is requeued; if it must not be
-    repeated, this returns False. A call whose time is over ends here."""
+    the call with the time that it has left. If nothing can be published now, a call that is safe to repeat is requeued;
+    for any other this returns False. A call whose time is over ends here."""
     if copy.left_ms is not None and copy.left_ms <= 0:
         delivery.ack()
         return True

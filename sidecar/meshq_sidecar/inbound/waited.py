@@ -1,5 +1,5 @@
 """Waited calls: the caller waits for the answer, which is sent before the call is acknowledged (core/delivery.py says
-why, and what that means for a call that comes twice).
+why, and what happens to a call that comes twice).
 
 When the connection is lost, the broker delivers unacknowledged calls again, to any instance. So a call whose delivery
 is no longer `live` is dropped unless it runs already. A call that comes again while it runs here, or after it ran here,
@@ -49,7 +49,7 @@ class IncomingCalls(Handling[Job, Decision]):
         self._replies = Replies(self._broker, self._clock, self._metrics, self.check_idle, self._settler.denial)
         self._answered = Recent(self._clock)
         self._unstarted = Recent(self._clock)
-        """Deliveries of lost connections that had not started: the broker counts them, but they started nothing."""
+        """Deliveries that were lost with their connection before they started. The broker counts them all the same."""
         self._broker.on_state(self._replies.on_state)
         self._app.gate.pull(self._pull, self._waiting)
 
@@ -71,8 +71,8 @@ class IncomingCalls(Handling[Job, Decision]):
         self._stop()
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Set the most calls fetched at once from each queue; 0 fetches none. Calls that came already stay as far as
-        the new prefetch has room."""
+        """Set the most calls fetched at once from each queue; 0 fetches none. Fetched calls stay if the new prefetch
+        has room for them."""
         self._prefetch = prefetch
         if not prefetch:
             self._stop()
@@ -81,12 +81,10 @@ class IncomingCalls(Handling[Job, Decision]):
             self._give_back_beyond(prefetch * len(self._sources))
         self._consume()
 
-    def hold_off(self) -> None:
-        """The intake is full. The consumers stay: RabbitMQ marks the calls on their way to a cancelled consumer as
-        delivered before, and some calls are not started with that mark. So new calls go back as copies, until the
-        prefetch is used up."""
-
-    def go_on(self) -> None:
+    def follow_intake(self) -> None:
+        """While the intake is full, the consumers stay: RabbitMQ marks the calls on their way to a cancelled consumer
+        as redelivered, and a call with that mark may be refused. So new calls go back as copies, until the prefetch is
+        used up."""
         self._consume()
 
     def give_back(self, before: float) -> None:
@@ -166,7 +164,7 @@ class IncomingCalls(Handling[Job, Decision]):
         self._replies.put(ident, encode_fault(fault), reply_to, delivery)
 
     def take(self, job: Job) -> None:
-        """Also for a call with a key that came among durable messages."""
+        """Admit a call. Calls with an ordering key, which come among the durable messages, enter here too."""
         self._count_lost(job)
         if not job.delivery.live:
             self._let_go(job)
@@ -178,7 +176,7 @@ class IncomingCalls(Handling[Job, Decision]):
         refusal = self._refusal(job)
         if refusal is None:
             self._wait(job)
-        else:  # a call that may have been started while it was allowed gets that answer instead
+        else:  # the call may have started while it was still allowed, and its caller must hear that instead
             decision = self._before(job, None)
             self._refuse(job, decision if isinstance(decision, Problem) else refusal)
 
@@ -189,9 +187,9 @@ class IncomingCalls(Handling[Job, Decision]):
             self._return(job)
 
     def _count_lost(self, job: Job) -> None:
-        """How many receivers that may have started the call were lost with it. The first loss proves little, because
-        RabbitMQ also counts calls on their way to a cancelled consumer. Each further one was an attempt, and the call
-        itself may be the cause. A copy starts without the broker's count, so it carries the count itself."""
+        """Count the lost receivers that may have started the call. The first loss proves little, because RabbitMQ also
+        counts calls on their way to a cancelled consumer. Each further one was an attempt, and the call itself may be
+        the cause. A copy starts without the broker's count, so it carries the count itself."""
         delivery = job.delivery
         if not delivery.redelivered:
             return
@@ -237,19 +235,23 @@ class IncomingCalls(Handling[Job, Decision]):
 
     def _choose(self) -> Job | None:
         """Choose the next waiting call. One that may have broken the app goes last, and only when the app is idle: then
-        it breaks off for no other call, and it is known which one did it."""
+        a crash harms no other call, and shows which call caused it. On a busy app it goes after OTHERS_FIRST, but not
+        beside a less suspect call on its last try."""
         if not self._crashers.any(self._clock.monotonic()):
             return self._waiting[0]
         suspicions = [self._crashers.suspicion(job.request) for job in self._waiting]
         if not any(suspicions):
             return self._waiting[0]
+        least = min(filter(None, suspicions))
+        if self._others_first is None and any(0 < job.request.broke < least for job in self._running):
+            self._let_others_first()
         if self._others_first is not None:
             if 0 in suspicions:
                 return self._waiting[suspicions.index(0)]
             if self._app.gate.in_flight or self._crashers.unproved:
                 return None
         self._let_others_first()
-        return self._waiting[suspicions.index(min(filter(None, suspicions)))]
+        return self._waiting[suspicions.index(least)]
 
     def _let_others_first(self) -> None:
         if self._others_first is not None:
@@ -288,12 +290,10 @@ class IncomingCalls(Handling[Job, Decision]):
             self._let_others_first()
             seconds = self._crashers.broke(request, self._app.break_off.there, self._clock.monotonic())
             if seconds is not None:
-                what = request.method, request.target.partition(b"?")[0].decode("latin-1")
                 logger.warning(
                     "the app breaks off whenever it gets %s %s: the sidecar holds such requests back for %g s",
-                    *what,
-                    seconds,
-                )
+                    request.method, request.target.partition(b"?")[0].decode("latin-1"), seconds,
+                )  # fmt: skip
 
     # --- settled ------------------------------------------------------------------------------------------------------------
 
@@ -346,8 +346,8 @@ class IncomingCalls(Handling[Job, Decision]):
         self._end(job)
 
     def _return(self, job: Job) -> None:
-        """Give the call back unstarted. Not if an earlier receiver may have started it, because a copy would hide
-        that."""
+        """Give the call back unstarted. Refuse it instead if an earlier receiver may have started it, because a copy
+        would hide that."""
         decision = self._before(job, None)
         if isinstance(decision, Problem) and job.delivery.live:
             self._refuse(job, decision)
@@ -359,8 +359,7 @@ class IncomingCalls(Handling[Job, Decision]):
         if not job.delivery.live:
             self._let_go(job)
             return
-        sender = job.sender
-        copy = back.request._replace(left_ms=self._left_ms(job), proved_caller=sender.name if sender.proved else "")
+        copy = back.request._replace(left_ms=self._left_ms(job), proved_caller=job.sender.proved_name)
         if give_back(self._broker, job.source.topic, job.delivery, copy):
             self._app.counts.returned(job.source.topic)
             self._end(job)

@@ -1,4 +1,4 @@
-"""Whether the app can work. The sidecar probes it, with thresholds, and takes it for unwell at once when it refuses a
+"""The app's health. The sidecar probes the app, with thresholds, and marks it unwell at once when it refuses a
 connection. An app that answers its probe with 429 is well, but gets less work."""
 
 import asyncio
@@ -34,9 +34,7 @@ class AppHealth:
     called with every probe of a well app and says whether to give the app less work; it returns whether the app still
     gets less than it could."""
 
-    def __init__(
-        self, probe: Probe, on_change: Callable[[bool, str], None], ease: Callable[[bool], bool] = lambda less: False
-    ) -> None:
+    def __init__(self, probe: Probe, on_change: Callable[[bool, str], None], ease: Callable[[bool], bool]) -> None:
         self.well = False
         self.ever_well = False
         self.reason = "the app was not probed yet"

@@ -1,4 +1,4 @@
-"""The log of a failing registry, and a token bucket that limits how often others can cause an action."""
+"""Logging of registry faults, and a token bucket that limits how often others can cause an action."""
 
 import logging
 

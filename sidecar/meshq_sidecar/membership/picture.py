@@ -40,7 +40,7 @@ class FollowedPicture:
     """`follow` and `keep` run until cancelled; `keep` does nothing without a disk. `own`: the service whose route
     policy is sent again to a registry that lost it."""
 
-    def __init__(self, registry: Registry, clock: Clock, disk: OnDisk | None, own: str = "") -> None:
+    def __init__(self, registry: Registry, clock: Clock, disk: OnDisk | None, own: str) -> None:
         self.picture: Snapshot = EMPTY
         self.fault = "no connection to the registry yet"
         """Why the picture may be old; "" when it is not."""
@@ -52,7 +52,7 @@ class FollowedPicture:
         self._disk = disk
         self._own = own
         self._kept: KeptPicture | None = None
-        """What the disk had at the start."""
+        """The picture that was on the disk at the start."""
         self._confirmed = 0.0
         """When the registry last confirmed this picture, by the monotonic clock."""
         self._bucket = Bucket(SNAPSHOTS_A_SECOND, SNAPSHOTS_AT_ONCE)
@@ -88,7 +88,7 @@ class FollowedPicture:
                 wait = AWAY_FIRST
                 await self._restoring.put_back({n: lost for n, lost in self._continued.lost.items() if n == self._own})
                 await self._wait_for_change()
-            except Exception as error:  # noqa: BLE001 - whatever it is, the picture is to be followed again
+            except Exception as error:  # noqa: BLE001 - no error may stop following the registry
                 self._say(fault_of(error, self.fault))
                 self._do_without()
                 self.asked.set()
@@ -98,12 +98,15 @@ class FollowedPicture:
     async def keep(self) -> None:
         while self._disk is not None:
             await self._to_save.wait()
-            await self._save()
+            await self.save()
             await asyncio.sleep(SAVE_EVERY)
 
-    async def close(self) -> None:
-        """Write the last picture, after `follow` and `keep` were cancelled."""
-        await self._save()
+    async def save(self) -> None:
+        """Write the last picture, unless it is on the disk already."""
+        picture, self._unsaved = self._unsaved, None
+        self._to_save.clear()
+        if self._disk is not None and picture is not None:
+            await asyncio.to_thread(self._disk.save, picture, self._clock.mesh_ms())
 
     def _see(self, seen: Snapshot) -> None:
         now = self._clock.monotonic()
@@ -145,12 +148,6 @@ class FollowedPicture:
         self.picture = picture
         for callback in self._callbacks:
             guarded(callback, picture)
-
-    async def _save(self) -> None:
-        picture, self._unsaved = self._unsaved, None
-        self._to_save.clear()
-        if self._disk is not None and picture is not None:
-            await asyncio.to_thread(self._disk.save, picture, self._clock.mesh_ms())
 
     def _say(self, fault: str) -> None:
         if fault and fault != self.fault:

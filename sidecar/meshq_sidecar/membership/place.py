@@ -10,40 +10,27 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from meshq.core import views
-from meshq.core.instances import (
-    ADMIN,
-    Circumstances,
-    Commands,
-    Instance,
-    Load,
-    ServiceRecord,
-    Snapshot,
-    State,
-    panics,
-    standing,
-)
+from meshq.core.instances import ADMIN, Circumstances, Commands, Instance, Load, Snapshot, State, panics, standing
 from meshq.core.names import show_server
 from meshq.core.reports import Report
 from meshq.core.routing import missing
-from meshq.core.selectors import Address
 from meshq.messaging.sender import Usage
 from meshq.ports import Clock, Registry
 from meshq.settings import Settings
 from meshq.tasks import Tasks, happens
-from meshq_sidecar.membership.pausing import Pauses
+from meshq_sidecar.membership.pausing import Pausing
 from meshq_sidecar.membership.picture import FollowedPicture, OnDisk
 from meshq_sidecar.membership.registration import OwnCurrent, Registration, own_address
 
 logger = logging.getLogger(__name__)
 FIRST_LOOK = 3.0
-"""Seconds that anything waits for the first picture at most. If the registry does not answer, the disk is read after 2
-s."""
+"""The most seconds to wait for the first picture. A silent registry times out after 2 s; then the disk's copy is
+used."""
 
 
 class Membership:
-    """`start` and `stop` consume messages or not; `drain` begins to drain; `load` and `report` go to the registry with
-    every renewal; `usage` is what this service sends to."""
+    """`start` and `stop` begin and end consuming; `drain` begins the drain; `load` and `report` go to the registry with
+    every renewal."""
 
     def __init__(
         self,
@@ -57,13 +44,14 @@ class Membership:
         drain: Callable[[], None],
         load: Callable[[], Load],
         report: Callable[[], Report],
-        usage: Usage,
     ) -> None:
         self._settings = settings
         self._drain = drain
+        self.usage = Usage()
         first = Circumstances(serves=bool(settings.majors), waiting=bool(settings.wait_for))
         self.duty = Duty(first, start, stop, lambda state: self.registration.set_state(state))
-        self.pauses = Pauses(clock, self._on_pauses)
+        self.own_pause = Pausing(clock, self._on_pauses)
+        self.ordered_pause = Pausing(clock, self._on_pauses)
         instance = Instance(
             settings.service,
             settings.instance,
@@ -74,18 +62,15 @@ class Membership:
         )
         self.current = OwnCurrent(registry, settings.service, settings.instance, lambda: self.registration.tell_soon())
         self.registration = Registration(
-            registry, clock, instance, load, report, usage, self.current, lambda: self.duty.note(fenced=True)
+            registry, clock, instance, load, report, self.usage, self.current, lambda: self.duty.note(fenced=True)
         )
-        self.watching = Watching(
-            settings.service,
-            settings.instance,
-            settings.wait_for,
-            lambda: self.registration.generation,
-            self._obey,
-            lambda: self.duty.note(waiting=False),
-        )
+        self.missing = settings.wait_for
+        """The services of MESHQ_WAIT_FOR that are not ready. Stays () once all were ready: a service that goes away
+        later does not stop this instance."""
+        self.panic = False
+        self.commands = Commands()
         self.pictures = FollowedPicture(registry, clock, disk, settings.service)
-        self.pictures.on_change(self.watching.see)
+        self.pictures.on_change(self.see)
         self.pictures.on_change(self.current.see)
 
     async def open(self, tasks: Tasks) -> None:
@@ -103,30 +88,54 @@ class Membership:
 
     async def close(self) -> None:
         """To be called after the tasks were closed."""
-        self.pauses.close()
-        await self.pictures.close()
+        self.own_pause.stop_timer()
+        self.ordered_pause.stop_timer()
+        await self.pictures.save()
 
     def _on_pauses(self) -> None:
-        own, ordered = self.pauses.own, self.pauses.ordered
+        own, ordered = self.own_pause.held, self.ordered_pause.held
         self.registration.set_pause(own)
         self.duty.note(paused=own is not None, ordered_pause=ordered is not None)
 
-    def _obey(self, commands: Commands, now: bool) -> None:
-        if now:  # older commands are obeyed, but not repeated to a registry that may know better
-            self.registration.ordered(commands)
-        self.pauses.obey(commands.pause)
-        if commands.drain:
+    def see(self, picture: Snapshot) -> None:
+        service = picture.services.get(self._settings.service)
+        instances = () if service is None else service.instances
+        own = next((each for each in instances if each.id == self._settings.instance), None)
+        if own is not None:  # earlier commands hold while the registry does not know this instance
+            self._obey(own, picture.stale)
+        self._note_panic(service is not None and panics(service))
+        if self.missing:
+            self.missing = missing(self._settings.wait_for, picture)
+            if not self.missing:
+                logger.info("every service of MESHQ_WAIT_FOR is ready")
+                self.duty.note(waiting=False)
+
+    def _obey(self, own: Instance, stale: bool) -> None:
+        # A pause is for the id of an instance, a drain for the process that was registered when it was ordered.
+        drain = own.commands.drain and own.generation == self.registration.generation
+        self.commands = own.commands._replace(drain=drain)
+        if not stale:  # stale commands are obeyed, but not sent back to a registry that may have newer ones
+            self.registration.ordered(self.commands)
+        self.ordered_pause.obey(self.commands.pause)
+        if drain:
             self._drain()
+
+    def _note_panic(self, panic: bool) -> None:
+        if panic and not self.panic:
+            logger.error("every instance of %s is unhealthy: its messages wait in their queues", self._settings.service)
+        elif self.panic and not panic:
+            logger.info("%s has healthy instances again", self._settings.service)
+        self.panic = panic
 
     def checks(self) -> dict[str, str]:
         checks = {"registry": self._registry_fault()}
-        if self.watching.missing:
-            checks["waitFor"] = f"no ready instance yet of {', '.join(map(str, self.watching.missing))}"
+        if self.missing:
+            checks["waitFor"] = f"no ready instance yet of {', '.join(map(str, self.missing))}"
         return checks
 
     def _registry_fault(self) -> str:
-        """The registry's absence does not count once the mesh knew this instance, or while a picture from the disk
-        serves."""
+        """An absent registry is no fault once this instance has been registered, or while the disk's picture is in
+        use."""
         if not self.pictures.pictured:
             return self.pictures.fault
         if self.registration.fenced or not (self.registration.was_registered or self.pictures.from_disk):
@@ -134,7 +143,7 @@ class Membership:
         return ""
 
     def as_json(self) -> dict[str, Any]:
-        instance, missing = self.registration.instance, self.watching.missing
+        instance, missing = self.registration.instance, self.missing
         return {
             "service": instance.service,
             "version": str(instance.version),
@@ -146,22 +155,17 @@ class Membership:
             "endpoints": dict(instance.endpoints),
             "metadata": dict(instance.metadata),
             "pause": self._pause(),
-            "orders": self._orders(),
+            "orders": {"pause": self.ordered_pause.as_json(), "drain": self.commands.drain},
             "waitFor": {str(each): "missing" if each in missing else "ready" for each in self._settings.wait_for},
             "picture": self._picture(),
         }
 
     def _pause(self) -> dict[str, Any] | None:
-        """An operator's pause comes before the app's own, which the app can lift."""
-        for by, held in (("operator", self.pauses.ordered), ("self", self.pauses.own)):
-            if held is not None:
-                return {**views.pause(self.pauses.as_pause(held)), "by": by}
+        """An operator's pause takes precedence, because the app cannot lift it."""
+        for by, pause in (("operator", self.ordered_pause), ("self", self.own_pause)):
+            if (shown := pause.as_json()) is not None:
+                return {**shown, "by": by}
         return None
-
-    def _orders(self) -> dict[str, Any]:
-        held = self.pauses.ordered
-        pause = None if held is None else views.pause(self.pauses.as_pause(held))
-        return {"pause": pause, "drain": self.watching.commands.drain}
 
     def _picture(self) -> dict[str, Any] | None:
         pictures = self.pictures
@@ -176,7 +180,7 @@ class Membership:
 
 
 class Duty:
-    """`start` and `stop` are called in turn, `start` first; `tell` gets every state that the registry is to know."""
+    """`start` and `stop` are called alternately, `start` first; `tell` gets every state to report to the registry."""
 
     def __init__(
         self, first: Circumstances, start: Callable[[], None], stop: Callable[[], None], tell: Callable[[State], None]
@@ -197,51 +201,3 @@ class Duty:
             self._start()
         elif before.consumes and not self.now.consumes:
             self._stop()
-
-
-class Watching:
-    """`see` must be called with every new picture. `obey` gets the commands for this instance, and whether the registry
-    says so now; `complete` is called once, when every service of `wait_for` is ready."""
-
-    def __init__(
-        self,
-        service: str,
-        instance: str,
-        wait_for: tuple[Address, ...],
-        generation: Callable[[], int | None],
-        obey: Callable[[Commands, bool], None],
-        complete: Callable[[], None],
-    ) -> None:
-        self.missing = wait_for
-        """() from the moment when all were ready: a service that goes later does not stop this instance."""
-        self.panic = False
-        self.commands = Commands()
-        self._wait_for = wait_for
-        self._service = service
-        self._instance = instance
-        self._generation = generation
-        self._obey = obey
-        self._complete = complete
-
-    def see(self, picture: Snapshot) -> None:
-        service = picture.services.get(self._service)
-        own = next((each for each in service.instances if each.id == self._instance), None) if service else None
-        if own is not None:  # earlier commands hold while the registry does not know this instance
-            # A pause is for the id of an instance, a drain for the process that was registered when it was ordered.
-            drain = own.commands.drain and own.generation == self._generation()
-            self.commands = own.commands._replace(drain=drain)
-            self._obey(self.commands, not picture.stale)
-        self._look_for_panic(service)
-        if self.missing:
-            self.missing = missing(self._wait_for, picture)
-            if not self.missing:
-                logger.info("every service of MESHQ_WAIT_FOR is ready")
-                self._complete()
-
-    def _look_for_panic(self, service: ServiceRecord | None) -> None:
-        panic = service is not None and panics(service)
-        if panic and not self.panic:
-            logger.error("every instance of %s is unhealthy: its messages wait in their queues", self._service)
-        elif self.panic and not panic:
-            logger.info("%s has healthy instances again", self._service)
-        self.panic = panic

@@ -14,7 +14,7 @@ import random
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from meshq.core.current import record_due, record_of_call
 from meshq.core.hosts import hosts_of
@@ -92,41 +92,34 @@ class OwnCurrent:
         return None if policy is None else policy.current
 
 
+@dataclass(eq=False)
 class Registration:
-    """`load` and `report` are asked for with every renewal; `usage` is what this service sends to; `current` is told
-    after each renewal; `fenced_off` is called when another process took this id."""
+    """`load` and `report` are called for every renewal; `usage` records the topics that this service sends to;
+    `current.tell` runs after each renewal; `fenced_off` is called when another process has taken this id."""
 
-    def __init__(
-        self,
-        registry: Registry,
-        clock: Clock,
-        instance: Instance,
-        load: Callable[[], Load],
-        report: Callable[[], Report],
-        usage: Usage,
-        current: OwnCurrent,
-        fenced_off: Callable[[], None],
-    ) -> None:
+    registry: Registry
+    clock: Clock
+    instance: Instance
+    """The desired record in the registry, without the pause, which is sent as its remaining time."""
+    load: Callable[[], Load]
+    report: Callable[[], Report]
+    usage: Usage
+    current: OwnCurrent
+    fenced_off: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.fault = "no connection to the registry yet"
         """Why this instance is not registered; "" when it is."""
         self.fenced = False
         self.generation: int | None = None
         """None while it is not registered."""
         self.was_registered = False
-        self._registry = registry
-        self._clock = clock
-        self.instance = instance
-        """What the registry should know, without the pause: that is told by the time it has left."""
-        self.state_since = clock.monotonic()
+        self.state_since = self.clock.monotonic()
         """When `instance.state` changed, in seconds of the monotonic clock."""
         self._pause: HeldPause | None = None
-        self._load = load
-        self._report = report
-        self._usage = usage
-        self._current = current
-        self._fenced_off = fenced_off
-        self._told: tuple[State, HeldPause | None, Mapping[str, str]] = (instance.state, None, instance.metadata)
-        self._serving = instance.majors
+        first = self.instance
+        self._told: tuple[State, HeldPause | None, Mapping[str, str]] = (first.state, None, first.metadata)
+        self._serving = first.majors
         self._changed = asyncio.Event()
         self._one_at_a_time = asyncio.Lock()
         self._leaving = False
@@ -142,7 +135,7 @@ class Registration:
 
     def set_state(self, state: State) -> None:
         if state is not self.instance.state:
-            self.state_since = self._clock.monotonic()
+            self.state_since = self.clock.monotonic()
             self._want(replace(self.instance, state=state))
 
     def describe(self, metadata: Mapping[str, str]) -> None:
@@ -154,7 +147,7 @@ class Registration:
             self._changed.set()
 
     def ordered(self, commands: Commands) -> None:
-        """Remember an operator's commands as the registry said them last, for a registry that forgets them."""
+        """Remember an operator's latest commands, to restore them if the registry loses them."""
         self.instance = replace(self.instance, commands=commands)
 
     def _want(self, wanted: Instance) -> None:
@@ -166,7 +159,7 @@ class Registration:
         """Register, renew and tell changes, until cancelled, fenced or gone."""
         self._keeping = asyncio.current_task()
         wait = AWAY_FIRST
-        while not self.fenced and not self._leaving:
+        while not self._leaving:
             self._changed.clear()
             try:
                 async with self._one_at_a_time:
@@ -180,9 +173,9 @@ class Registration:
                 )
                 logger.error("%s", self.fault)
                 self.fenced = True
-                self._fenced_off()
+                self.fenced_off()
                 return
-            except Exception as error:  # noqa: BLE001 - whatever it is, the lease is to be renewed
+            except Exception as error:  # noqa: BLE001 - no error may stop the renewals
                 self._say(fault_of(error, self.fault))
                 await asyncio.sleep(wait * random.uniform(0.5, 1.5))
                 wait = min(2 * wait, AWAY_MOST)
@@ -193,8 +186,8 @@ class Registration:
         self._changed.set()
 
     async def leave(self) -> None:
-        """Deregister, if the registry answers, after a request that is under way. The instance does not register again,
-        even if this is cancelled."""
+        """Wait for a request that is under way, then deregister if the registry answers. The instance does not register
+        again, even if this call is cancelled."""
         self._leaving = True
         try:
             async with self._one_at_a_time:
@@ -207,39 +200,37 @@ class Registration:
         if self.generation is None or self.fenced:
             return
         try:
-            await self._registry.deregister(self.instance.service, self.instance.id, self.generation)
-        except Exception as error:  # noqa: BLE001 - whatever it is, this process goes; its lease runs out
+            await self.registry.deregister(self.instance.service, self.instance.id, self.generation)
+        except Exception as error:  # noqa: BLE001 - the process ends anyway, and its lease runs out
             logger.info("not deregistered: %s", error)
 
     async def _tell(self) -> None:
-        if self._leaving:
-            return
         generation = self.generation
         if generation is None or self._serving != self.instance.majors:
-            await asyncio.sleep(self._registrations.take(self._clock.monotonic()))
-            if self._leaving:  # since the request began
+            await asyncio.sleep(self._registrations.take(self.clock.monotonic()))
+            if self._leaving:  # `leave` may have been called during the sleep
                 return
             generation = await self._register()
         await self._tell_changes(generation)
         wanted = self.instance
-        renewal = await self._registry.renew(wanted.service, wanted.id, generation, self._load(), self._report())
+        renewal = await self.registry.renew(wanted.service, wanted.id, generation, self.load(), self.report())
         if renewal is None:  # the registry lost its data or gave this instance up, so register at once
             self.generation = None
             self._changed.set()
             return
-        self._clock.learn(renewal.now_ms)
-        usage, now = self._usage, self._clock.monotonic()
-        topics = usage.due(now)
+        self.clock.learn(renewal.now_ms)
+        now = self.clock.monotonic()
+        topics = self.usage.due(now)
         if topics:
-            await self._registry.called(self.instance.service, topics)
-            usage.tell(topics, now)
-        await self._current.tell()
+            await self.registry.called(self.instance.service, topics)
+            self.usage.tell(topics, now)
+        await self.current.tell()
 
     async def _register(self) -> int:
         wanted, pause = self.instance, self._pause
         # The registry's clock decides when the pause ends, so `_tell_changes` tells the time it has left.
-        known = replace(wanted, load=self._load(), pause=None if pause is None else Pause(pause.reason))
-        generation = self.generation = await self._registry.register(known)
+        known = replace(wanted, load=self.load(), pause=None if pause is None else Pause(pause.reason))
+        generation = self.generation = await self.registry.register(known)
         self._serving = wanted.majors
         self.was_registered = True
         endless = None if pause is None else HeldPause(pause.reason, None)
@@ -247,7 +238,7 @@ class Registration:
         return generation
 
     async def _tell_changes(self, generation: int) -> None:
-        registry, wanted = self._registry, self.instance
+        registry, wanted = self.registry, self.instance
         pause, (state, told_pause, metadata) = self._pause, self._told
         if state is not wanted.state:
             await registry.set_state(wanted.service, wanted.id, generation, wanted.state)
@@ -255,7 +246,7 @@ class Registration:
             if pause is None:
                 await registry.resume(wanted.service, wanted.id, generation)
             else:
-                left_ms = None if pause.ends is None else max(1, round((pause.ends - self._clock.monotonic()) * 1000))
+                left_ms = None if pause.ends is None else max(1, round((pause.ends - self.clock.monotonic()) * 1000))
                 await registry.pause(wanted.service, wanted.id, pause.reason, left_ms, generation)
         if metadata != wanted.metadata:
             await registry.describe(wanted.service, wanted.id, generation, wanted.metadata)

@@ -1,4 +1,4 @@
-"""The app's calls to others: five ways in, one behaviour behind them. docs/architecture.md has the whole path of a
+"""The app's calls to others: five ways in, all with the same behaviour. docs/architecture.md has the whole path of a
 call."""
 
 from collections.abc import Callable, Iterable
@@ -9,11 +9,10 @@ from urllib.parse import SplitResult, urlsplit
 
 from meshq.core.call import PATH_PREFIX, read_call, read_deadline, split_path
 from meshq.core.errors import Code, Refused, refuse
-from meshq.core.hosts import Whose, is_foreign, read_host
+from meshq.core.hosts import Whose, is_cross_site, is_foreign, is_of_an_app, is_preflight, read_host
 from meshq.core.http import Carried, carry, header, origin_form
 from meshq.core.message import Request
 from meshq.core.names import bare_host
-from meshq.core.pages import is_cross_site, is_of_an_app, is_preflight
 from meshq.core.selectors import Address
 from meshq.messaging.calling import Caller
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
@@ -26,15 +25,15 @@ HandleOwn = Callable[[Exchange, Carried, bytes], None]
 """Answers the other requests under /v1/, from the fields that `carry` read and the target. May raise Refused."""
 
 _ANY_HOST = (PATH_PREFIX, PUBLISH_PREFIX)
-"""The Host may be that of the app's own callers, which the app passed on, so it does not decide. Otherwise an app that
-was called by a mesh host name would call itself, again and again."""
+"""The Host does not decide for these paths, because the app may have passed on the Host of its own caller. Otherwise an
+app that was called by a mesh host name would call itself again and again."""
 
 
 class Way(NamedTuple):
     route: str
-    """Its name in the metrics."""
+    """The name of this way in the metrics."""
     plain: bool
-    """Whether it is for an app that knows of no mesh."""
+    """Whether this way is for apps that do not know of the mesh."""
 
 
 BY_PATH = Way("/v1/call/{address}/{path}", plain=False)
@@ -48,8 +47,8 @@ NO_CONNECTIONS = "CONNECT is not supported: the mesh carries HTTP requests, not 
 
 class Outbound:
     """`handle` is for port 3600, `handle_intercepted` for the ports of MESHQ_INTERCEPT, `handle_named` for those of
-    MESHQ_HOST_PORTS. `received`: whether the app got this idempotency key from another service; `at_hand`: the requests
-    that the app works on."""
+    MESHQ_HOST_PORTS. `received(key)` tells whether the app got this idempotency key from another service. `at_hand()`
+    gives the requests that the app works on."""
 
     def __init__(
         self,
@@ -107,7 +106,7 @@ class Outbound:
 
     def handle_named(self, exchange: Exchange) -> None:
         """Only the Host decides: these ports serve names of services, never this sidecar's own API. No token is needed,
-        because the URLs are those of an unmodified app. Web pages from elsewhere may not call all the same."""
+        because the URLs are those of an unmodified app. Requests of foreign web pages are still refused."""
         request = exchange.request
         if request.method == b"CONNECT":
             raise refuse(Code.MISDIRECTED, NO_CONNECTIONS)
@@ -177,7 +176,7 @@ class Outbound:
         else:
             deadline_ms = read_deadline(carried.control)
             if deadline_ms is not None and self._is_of_one_at_hand(deadline_ms):
-                del carried.control[b"meshq-deadline"]  # it is for the app's own caller, and not for the event
+                del carried.control[b"meshq-deadline"]  # copied from the app's own caller, and not meant for the event
             self._api(exchange, carried, target)
 
     def _call(
@@ -209,8 +208,8 @@ class Outbound:
         return next((request for request in self._at_hand() if request.id.encode() == ident), None)
 
     def _check_page(self, exchange: Exchange, carried: Carried, *, by_host: bool = False) -> None:
-        """Refuse requests of web pages from elsewhere. `by_host`: refuse also a page whose own host name leads to this
-        address; other ports check the Host in any case."""
+        """Refuse requests of foreign web pages. With `by_host`, also refuse a page whose own host name leads to this
+        address; the other ports check the Host anyway."""
         if not self._pages:
             return
         method, _, headers, _ = exchange.request

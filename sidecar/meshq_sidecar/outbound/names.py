@@ -16,7 +16,7 @@ HTTP = 80
 
 
 class Naming:
-    """`picture` gives the latest picture: the same object until there is another. `own`: this sidecar's service."""
+    """`picture` gives the latest picture: the same object until there is another. `own` is this sidecar's service."""
 
     def __init__(self, zone: Zone, picture: Callable[[], Snapshot], own: str = "") -> None:
         self.zone = zone
@@ -49,7 +49,7 @@ class Naming:
         return full_name(service, cluster)
 
     def as_json(self, port: int, resolvers: Sequence[str]) -> dict[str, Any]:
-        """For `/v1/self`. `port`: of mesh DNS; `resolvers`: those that get the other questions."""
+        """For `/v1/self`. `port` is mesh DNS's port; `resolvers` answer for names outside the mesh."""
         cluster = self.zone.cluster
         return {
             "port": port,
@@ -81,7 +81,7 @@ class Naming:
 
 
 def zone_of(settings: Settings, search: Sequence[str], *, v6: bool) -> Zone:
-    """`search`: the search list of the pod's resolv.conf; `v6`: whether this sidecar listens on ::1."""
+    """`search` is the search list of the pod's resolv.conf. `v6` says whether this sidecar listens on ::1."""
     cluster = cluster_of(search) if settings.dns_capture else None
     spared = frozenset[str]()
     if cluster is not None:

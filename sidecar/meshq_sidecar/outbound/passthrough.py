@@ -1,8 +1,8 @@
-"""Requests to hosts outside the mesh: those that MESHQ_PASSTHROUGH names, over the proxy way, and services that left
-the mesh, by their captured names.
+"""Requests to hosts outside the mesh: proxy requests to the hosts in MESHQ_PASSTHROUGH, and requests to the captured
+names of services that left the mesh.
 
 The name is looked up once per request and the connection goes to the checked address, so a name that changes a moment
-later gains nothing. This machine and the metadata services of clouds are never connected to."""
+later gains nothing. The sidecar never connects to this machine or to the metadata service of a cloud."""
 
 import asyncio
 import socket
@@ -19,7 +19,7 @@ MAX_CLIENTS = 64
 TRY_SECONDS = 0.5
 """Seconds to find out whether a host of the cluster takes connections."""
 TRIED_FOR = 5.0
-"""Seconds for which the finding counts."""
+"""Seconds for which the result is remembered."""
 
 
 class PassThrough:
@@ -32,7 +32,7 @@ class PassThrough:
         self._lookup = lookup
         self._clients: dict[tuple[str, int], HttpClient] = {}
         self._tried: dict[tuple[str, int], tuple[str | None, float]] = {}
-        """Host and port -> the address that took a connection, and until when that counts."""
+        """Host and port -> the address that took a connection, and until when that is remembered."""
         self._tasks = Tasks()
 
     def forward(self, exchange: Exchange, host: str, port: int, target: bytes) -> None:

@@ -2,19 +2,20 @@
 message leaves the disk when the broker has confirmed it.
 
 Up to WINDOW messages are under way at once. When one fails, no more are sent until the others are settled. After a
-pause the forwarder starts again with the oldest message alone, and sends one more at once after each that is confirmed:
-a message that makes the broker close the channel takes all others with it, and only alone it shows which one it is.
-Messages with the same `Meshq-Key` are sent one at a time, because the broker may refuse one and take the next.
+pause the forwarder starts again with the oldest message alone, and widens the window by one with each confirm. A
+message that makes the broker close the channel takes all others with it, so it can be identified only when it is sent
+alone. Messages with the same `Meshq-Key` are sent one at a time, because the broker may refuse one and take the next.
 
 A broker that comes back may not know every queue yet, and a queue that lost its leader refuses for a moment. So
-refusals are counted by destination, and only after PATIENCE a message is moved to this service's own dead letters. The
-next message for that destination gets one try, until the destination takes one. If the dead letters take nothing
-either, the messages for that destination rest on the disk for a while and the others go on. A message that fails after
-the rest is buried alone. An event that no queue takes has no subscriber; it is counted and dropped.
+refusals are counted by destination, and a message is moved to this service's own dead letters only when the count
+reaches PATIENCE. The next message for that destination gets one try, until the destination takes one. If the dead
+letters take nothing either, the messages for that destination rest on the disk for a while and the others go on. A
+message that fails after the rest is buried alone. An event that no queue takes has no subscriber; it is counted and
+dropped.
 
-The broker waits for a delayed message, so its delay begins when it is forwarded: after an hour in the spool it comes an
-hour late. A deadline begins when the app sends the message, and is checked where the message is handled; for a message to
-a client without meshq, it is checked here."""
+The broker keeps the delay of a message, so the delay begins when the message is forwarded: after an hour in the spool
+it comes an hour late. A deadline begins when the app sends the message, and is checked where the message is handled;
+for a message to a client without meshq, it is checked here."""
 
 import asyncio
 import logging
@@ -37,12 +38,13 @@ from meshq.ports import Broker, BrokerState, Clock, Metrics, Publication, Publis
 logger = logging.getLogger(__name__)
 
 WINDOW = 500
-"""Messages under way at once: half of what the broker's adapter takes, so that others can publish meanwhile."""
+"""Messages under way at once: half of the window of the broker's adapter, so that others can publish meanwhile."""
 WINDOW_BYTES = 32 * 2**20
 TURN = 256
 """Messages given to the broker in one turn of the loop."""
 MAX_QUEUE = 255
 """Characters of the destination that a dead letter shows."""
+ExchangeAndKey = tuple[str, str]
 Lane = tuple[str, str, str]
 """Exchange, routing key and ordering key: messages that share them are sent one at a time."""
 
@@ -88,20 +90,21 @@ class SpoolForwarder:
         self._rest: asyncio.TimerHandle | None = None
         # Messages under way:
         self._sent: dict[int, _Sent] = {}
-        """By number of the record."""
+        """By record number."""
         self._sent_bytes = 0
         self._lanes: set[Lane] = set()
         self._held: _Held | None = None
-        """Taken from the spool, and sent before the next one."""
+        """A message that was taken from the spool, and is sent before the next one."""
         self._window = WINDOW
         # After a failure:
         self._stalled = False
         """Whether nothing is sent until the messages under way are settled."""
         self._failures = 0
-        """In a row."""
+        """Failures in a row."""
         self._looks = 0
-        """In a row."""
-        self._refusals = Refusals()
+        """Looks in a row that found the broker away or full."""
+        self._refusals: dict[ExchangeAndKey, int] = {}
+        """The WEIGHT of the refusals of each destination since it last took a message."""
         self._timer: asyncio.TimerHandle | None = None
         self._looking = False
         """Whether the timer is for a look at the broker, not for a pause."""
@@ -126,7 +129,7 @@ class SpoolForwarder:
 
     @property
     def idle(self) -> bool:
-        """Whether only resting messages are here."""
+        """Whether the spool holds nothing but resting messages."""
         return not self._appending and self._spool.waiting == len(self._left)
 
     def holds_up(self, publication: Publication) -> bool:
@@ -144,8 +147,8 @@ class SpoolForwarder:
         self._pump()
 
     async def close(self, timeout: float) -> None:
-        """Try for `timeout` seconds to empty the spool, then stop. The rest stays on the disk. The next process sends
-        again what the broker has not confirmed."""
+        """Try for `timeout` seconds to empty the spool, then stop. The rest stays on the disk. The next process resends
+        the unconfirmed messages."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not self.idle:
@@ -171,7 +174,7 @@ class SpoolForwarder:
                 self._emptied.set()
 
     def _send_some(self) -> bool:
-        """Returns whether there may be more."""
+        """Send up to TURN messages. Returns whether more may be ready."""
         for _ in range(TURN):
             if not self._may_send():
                 return False
@@ -238,11 +241,11 @@ class SpoolForwarder:
         self._go_on()
 
     def _done(self, record: SpoolRecord) -> None:
-        self._refusals.took(destination(record.publication))
+        self._refusals.pop(destination(record.publication), None)
         self._gone(record)
 
     def _gone(self, record: SpoolRecord) -> None:
-        """The message need not stay on the disk."""
+        """Remove the message from the disk."""
         self._spool.remove(record)
         self._blamed.discard(record.number)
         self.counts.went(record.publication)
@@ -253,7 +256,7 @@ class SpoolForwarder:
             self._failures = self._looks = 0
             self._fault = ""
 
-    def _hold(self, held: "_Held") -> None:
+    def _hold(self, held: _Held) -> None:
         """The message was not sent: the broker is away, or the window is full."""
         self._held = held
         if not self._sent and self._timer is None:
@@ -269,7 +272,7 @@ class SpoolForwarder:
             self._bury(sent.record, WHY[fate])
             return
         publication = sent.record.publication
-        against = self._refusals.count(destination(publication), fate, sent.alone)
+        against = self._count_refusal(destination(publication), fate, sent.alone)
         hopeless = against >= PATIENCE
         if hopeless and sent.alone:
             self._bury(sent.record, WHY[fate])
@@ -278,6 +281,17 @@ class SpoolForwarder:
         if not hopeless:
             # A message that was not alone may be all right, and only have lost its connection.
             self._pause(f"the broker refuses a message for {publication.key}: {WHY[fate]}" if against else "")
+
+    def _count_refusal(self, where: ExchangeAndKey, fate: Published, alone: bool) -> int:
+        """Returns the sum; at PATIENCE the destination is hopeless. `alone`: no other message was under way, so this
+        one is the cause."""
+        against = self._refusals.pop(where, 0)
+        if alone or fate is not Published.UNKNOWN:
+            against = min(against + WEIGHT[fate], PATIENCE)
+        if len(self._refusals) >= MAX_DESTINATIONS:
+            self._refusals.pop(next(iter(self._refusals)))
+        self._refusals[where] = against
+        return against
 
     def _stall(self) -> None:
         self._stalled = True
@@ -319,12 +333,12 @@ class SpoolForwarder:
         if fate is Published.CONFIRMED:
             logger.error("message %s for %s is dead: %s", record.publication.message_id, key, why)
             self._metrics.count(f"dead_lettered:{_reason(why)}")
-            self._refusals.took((topology.DEAD, queue))
+            self._refusals.pop((topology.DEAD, queue), None)
             self._gone(record)
         elif fate in (Published.AWAY, Published.FULL, Published.TOO_LARGE):
             # After TOO_LARGE, `_bury` knows the limit.
             self._hold(_Held(record, why))
-        elif self._refusals.count((topology.DEAD, queue), fate, alone=True) < PATIENCE:
+        elif self._count_refusal((topology.DEAD, queue), fate, alone=True) < PATIENCE:
             self._stall()
             self._pause(f"a message for {key} cannot be sent ({why}), and {queue} does not take it either: {WHY[fate]}")
         else:
@@ -355,8 +369,7 @@ class SpoolForwarder:
         self._go_on()
 
     def _wait(self, seconds: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._stop_waiting()
         self._timer = asyncio.get_running_loop().call_later(seconds, self._waited)
 
     def _waited(self) -> None:
@@ -374,19 +387,19 @@ class SpoolForwarder:
 
 
 def _reason(why: str) -> str:
-    """Of a dead letter with this detail."""
+    """The reason of a dead letter with this detail."""
     return dead.DEADLINE if why == TOO_LATE else dead.UNSENDABLE
 
 
 def _needs_no_queue(publication: Publication) -> bool:
-    """Whether it is an event for an exchange, to which nobody has to subscribe."""
+    """Whether the message is an event for an exchange, which needs no subscriber."""
     if publication.plain is None:
         return publication.exchange == topology.EVENTS
     return publication.kind == "event" and bool(publication.exchange)
 
 
 def _lanes(publication: Publication) -> frozenset[Lane]:
-    """The orders in which this message has a place; mostly none."""
+    """The lanes in which this message must keep its place; usually none."""
     exchange, key = publication.exchange, publication.key
     if publication.plain is not None:
         ordering = publication.plain.get("headers", {}).get(ORDERING)
@@ -401,14 +414,14 @@ def _lanes(publication: Publication) -> frozenset[Lane]:
 
 
 MOST_FOUND = 10_000
-"""Messages of an earlier process that are counted at the start. So many take a tenth of a second; if there are more,
-the counts are too low until they have left."""
+"""The most messages of an earlier process that are counted at the start. They take a tenth of a second; if there are
+more, the counts are too low until they have left."""
 
 
 class SpoolCounts:
     """How many durable calls for each topic lie in the spool, for the scaling of services (core/reports.py). Events are
     not counted, because the spool does not know their subscribers, nor are delayed messages, which are no work yet.
-    Must be made before anything is taken out of the spool."""
+    Create this before anything is taken out of the spool."""
 
     def __init__(self, spool: Spool) -> None:
         self.by_topic: dict[str, int] = {}
@@ -439,10 +452,10 @@ def _topic(exchange: str, key: str) -> str | None:
 
 
 PATIENCE = 30
-"""How many refusals, by WEIGHT, make a destination hopeless: ten of weight 3, in about half a minute."""
+"""A destination is hopeless when its refusals add up to this WEIGHT: ten of weight 3, in about half a minute."""
 WEIGHT = {
     Published.REFUSED: 3,
-    Published.UNROUTABLE: 6,  # five times, about ten seconds: whoever is called may be connecting again itself
+    Published.UNROUTABLE: 6,  # five times, about ten seconds: the called service may be reconnecting too
     Published.UNKNOWN: 1,  # the connection may be the cause
 }
 WHY = {
@@ -455,38 +468,11 @@ MAX_DESTINATIONS = 1_000
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 5.0
 """Seconds after one failure, and after many in a row."""
 FIRST_LOOK, LONGEST_LOOK = 0.05, 5.0
-"""Seconds between looks whether the broker takes messages again."""
+"""Seconds between two checks whether the broker takes messages again."""
 
 REST = 60.0
-"""Seconds for which a destination rests whose messages nobody takes, not even the dead letters."""
-
-ExchangeAndKey = tuple[str, str]
-"""Exchange and routing key."""
+"""Seconds that a destination rests if neither it nor the dead letters take its messages."""
 
 
 def destination(publication: Publication) -> ExchangeAndKey:
     return publication.exchange, publication.key
-
-
-class Refusals:
-    """The refusals of each destination since it last took a message."""
-
-    def __init__(self) -> None:
-        self._against: dict[ExchangeAndKey, int] = {}
-
-    def __len__(self) -> int:
-        return len(self._against)
-
-    def count(self, where: ExchangeAndKey, fate: Published, alone: bool) -> int:
-        """Count one more failure. Returns the sum; at PATIENCE the destination is hopeless. `alone`: no other message
-        was under way, so this one is the cause."""
-        against = self._against.pop(where, 0)
-        if alone or fate is not Published.UNKNOWN:
-            against = min(against + WEIGHT[fate], PATIENCE)
-        if len(self._against) >= MAX_DESTINATIONS:
-            self._against.pop(next(iter(self._against)))
-        self._against[where] = against
-        return against
-
-    def took(self, where: ExchangeAndKey) -> None:
-        self._against.pop(where, None)

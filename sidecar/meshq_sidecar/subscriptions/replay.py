@@ -12,27 +12,26 @@ while no instance runs.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from meshq.core import topology
 from meshq.core.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_id
 from meshq.core.subscriptions import Existing, Start, Subscription
 from meshq.core.units import show_timestamp
 from meshq.ports import Broker, Clock, Delivery, Publication, Published, RegistryAway, Store, StoreAway
-from meshq.tasks import happens
+from meshq.tasks import happens, in_time
 from meshq_sidecar.inbound.received import as_request
 
 logger = logging.getLogger(__name__)
 WINDOW = 200
 """Messages read from the log and not yet confirmed in the queue."""
 AGAIN, FULL_AGAIN = 1.0, 0.05
-"""Seconds without publishing after a message that the broker did not take; the second number if only the window of
-unconfirmed messages was full."""
+"""Seconds to pause after a failed publication; FULL_AGAIN if only the window of unconfirmed messages was full."""
 
 
 class Replay(NamedTuple):
@@ -44,7 +43,8 @@ class Replay(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Names its lease and its offset. If a subscription changes its event or its start, the copy begins anew."""
+        """The key of the replay's lease and offset. If a subscription changes its event or its start, the copy starts
+        over."""
         return f"replay:{self.queue}:{self.of}:{self.start}"
 
     @property
@@ -53,7 +53,7 @@ class Replay(NamedTuple):
 
     @property
     def beginning(self) -> str:
-        """The name under which the store keeps the time of the beginning."""
+        """The key under which the store keeps the time when the replay began."""
         return f"began:{self.name}"
 
 
@@ -61,7 +61,7 @@ def replay_of(subscription: Subscription, topic: str) -> Replay:
     events, queue = subscription.events, topology.subscription_queue(topic, subscription.name)
     if isinstance(events, Existing):
         return Replay(events.stream, queue, "", subscription.start)
-    event_topic = events.event.topic
+    event_topic = events.binding  # the event of a replay has no wildcards, so this is its topic
     return Replay(topology.log_queue(event_topic), queue, event_topic, subscription.start)
 
 
@@ -76,8 +76,8 @@ class _Copied:
 
 
 class LogReader:
-    """Reads the log from one start on, over one connection, for the replay that began at `began_ms`. `changed` is set
-    when there is something new to see."""
+    """Reads the log from `start`, over one connection, for the replay that began at `began_ms`. Sets `changed` when
+    `confirmed` advances or the reader ends."""
 
     def __init__(
         self, broker: Broker, clock: Clock, replay: Replay, start: Start, began_ms: int, changed: asyncio.Event
@@ -92,11 +92,11 @@ class LogReader:
         """In the order of the log."""
         self._unsent: deque[_Copied] = deque()
         self._last = start - 1 if isinstance(start, int) else -1
-        """The number of the last message that came."""
+        """The offset of the last message received."""
         self._under_way = 0
         self._room = WINDOW
-        """How many messages may be under way. A broker that is slow to confirm would get all of them again and be
-        slower still, so each failure lowers this number and each success raises it by one."""
+        """The most unconfirmed messages. Resending the whole window would slow a slow broker further, so each failure
+        halves this number and each success raises it by one."""
         self._pauses = False
         self._sending = False
         self.ended = False
@@ -104,12 +104,12 @@ class LogReader:
 
     @property
     def idle(self) -> bool:
-        """Everything that was read is in the queue, and the log knows."""
+        """Whether every message that was read is in the queue and acknowledged."""
         return not self._open
 
     @property
     def confirmed(self) -> int | None:
-        """The number of the last message up to which all are in the queue; None if the first is not."""
+        """The offset up to which all messages are in the queue; None if the first open one is not."""
         last = None
         for copied in self._open:
             if not copied.confirmed:
@@ -140,8 +140,8 @@ class LogReader:
         self._send()
 
     def _send(self) -> None:
-        """Send as many as there is room for. A message may be settled before `publish` returns, so calls do not
-        nest."""
+        """Publish as many messages as there is room for. `publish` may call back before it returns, so re-entry is
+        guarded against."""
         if self._sending:
             return
         self._sending = True
@@ -178,7 +178,7 @@ class LogReader:
 
 
 def _offset(delivery: Delivery, following: int) -> int:
-    """Its number in the log. A message with unreadable headers has the number after the last."""
+    """The message's offset in the log; `following` if its headers are unreadable."""
     try:
         return int(delivery.properties()["headers"]["x-stream-offset"])
     except DecodeError:
@@ -186,9 +186,9 @@ def _offset(delivery: Delivery, following: int) -> int:
 
 
 def _own(delivery: Delivery, ident: str, event_topic: str, now_ms: int, began_ms: int) -> bytes:
-    """The copy of the message, with the sender that the broker proved, because from now on the broker names this
-    service. In a stream of clients without meshq nothing is a record of the mesh. An unreadable message is copied as it
-    is; the consumer of the queue reports it."""
+    """The body of the copy. It records the sender that the broker proved, because the broker will name this service as
+    the copy's sender. Messages in a stream of clients without meshq are never read as mesh records. An unreadable
+    message is copied unchanged; the queue's consumer reports it."""
     try:
         if not event_topic or delivery.content_type != CONTENT_TYPE:
             request = as_request(delivery)._replace(id=ident, accepted_ms=now_ms, event=event_topic)
@@ -203,67 +203,25 @@ def _own(delivery: Delivery, ident: str, event_topic: str, now_ms: int, began_ms
     return encode_request(request._replace(proved_caller=proved, replay_ms=began_ms))
 
 
-NOT_ALL = -1
-
 TellCopied = Callable[[str, Mapping[str, int] | None], Awaitable[None]]
 """ports.Registry.keep_copied, for one queue."""
 
-
-class Progress:
-    def __init__(self, broker: Broker, clock: Clock, log: str, queue: str, tell: TellCopied) -> None:
-        self._broker = broker
-        self._clock = clock
-        self._log = log
-        self._queue = queue
-        self._tell = tell
-        self._told: int | None = None
-        self._seen: int | None = None
-        """Messages in the log at the last look, if nothing was under way."""
-        self._due = 0.0
-
-    async def begin(self, there: int | None) -> None:
-        """`there`: messages in the log if none of them is left to copy; otherwise None."""
-        self._seen, self._due = there, self._clock.monotonic() + LOOK_EVERY
-        await self._say(NOT_ALL if there is None else there)
-
-    async def look(self, idle: bool) -> float:
-        """`idle`: everything that was read is in the queue. Returns the seconds until the next look at the latest."""
-        left = self._due - self._clock.monotonic()
-        if left > 0:
-            return left
-        self._due = self._clock.monotonic() + LOOK_EVERY
-        before = self._seen
-        found = await self._broker.stats([self._log]) if idle else []
-        self._seen = found[0].ready if found else None
-        if self._seen is not None and self._seen == before:
-            await self._say(self._seen)
-        return LOOK_EVERY
-
-    async def forget(self) -> None:
-        with suppress(RegistryAway):
-            await self._tell(self._queue, None)
-
-    async def _say(self, count: int) -> None:
-        if count != self._told:
-            with suppress(RegistryAway):  # the next look tells it again
-                await self._tell(self._queue, {self._log: count})
-                self._told = count
-
-
 LEASE = 15.0
 RENEW_EVERY = 5.0
-"""Seconds between renewals, and seconds that a lease lasts. A leader that cannot renew its lease stops when it ends."""
+"""Seconds that a lease lasts, and between renewals. A leader that cannot renew its lease stops when the lease ends."""
 LOOK_EVERY = 1.0
-"""Seconds between looks for an absent store or log. Messages published before one look are read by the next, or are on
-their way into the queue."""
+"""Seconds between checks of an absent store or log, and of the log's length. Messages published before one check are
+assumed to have been read by the next."""
 LETTING_GO = 0.5
-"""Seconds for giving the lease back, at the most."""
+"""The most seconds to spend on releasing the lease."""
 
 NOTHING = -1
-"""Stands in the store for an offset while nothing was copied. A number below it is a negative time, in Unix
-milliseconds: a copy of the `next` messages began then and has found nothing yet."""
+"""The stored offset while nothing has been copied. A lower number is a negated time in Unix milliseconds: a copy of the
+`next` messages began then, and has found nothing yet."""
 NOT_BEGUN = 0
-"""Stands in the store for the time of a replay that has not begun."""
+"""The stored start time of a replay that has not begun."""
+NOT_ALL = -1
+"""The count that the registry gets while the log has messages that are not copied."""
 
 
 class Copier:
@@ -278,7 +236,8 @@ class Copier:
         self._clock = clock
         self._replay = replay
         self._owner = owner
-        self._progress = Progress(broker, clock, replay.log, replay.queue, tell)
+        self._tell = tell
+        self._told: int | None = None
         self._leads_until = clock.monotonic()
         self._look = asyncio.Event()
         self._reading: LogReader | None = None
@@ -286,8 +245,7 @@ class Copier:
 
     def on_broker_state(self) -> None:
         if self._reading is not None and not self._broker.state.consuming:
-            # The log gets back what was read. The connection ends at once, because a new one would begin where this one
-            # did.
+            # End the reader now: on a new connection its consumer would start again at its first offset.
             self._reading.end()
         self._look.set()
 
@@ -307,24 +265,22 @@ class Copier:
     async def let_go(self) -> None:
         """Let another instance go on at once."""
         if self._leading:
-            await self._in_short(self._renew(0.1))
+            with suppress(StoreAway):
+                await in_time(self._renew(0.1), LETTING_GO)
 
     async def forget(self) -> None:
-        """Forget the position, so that a new subscription of this name begins at its start, unless another instance
-        copies on."""
-        await self._in_short(self._forget())
+        """Forget the position, so that a new subscription of this name begins at its start. Does nothing if another
+        instance holds the lease."""
+        with suppress(StoreAway):
+            await in_time(self._forget(), LETTING_GO)
 
     async def _forget(self) -> None:
         if await self._renew(LEASE):
             await self._store.put_offset(self._replay.name, NOTHING)
             await self._store.put_offset(self._replay.beginning, NOT_BEGUN)
-            await self._progress.forget()
+            with suppress(RegistryAway):
+                await self._tell(self._replay.queue, None)
             await self._renew(0.1)
-
-    async def _in_short(self, asked: Coroutine[Any, Any, object]) -> None:
-        with suppress(TimeoutError, StoreAway):
-            async with asyncio.timeout(LETTING_GO):
-                await asked
 
     @property
     def _leading(self) -> bool:
@@ -337,7 +293,7 @@ class Copier:
         return leads
 
     async def _lead(self) -> None:
-        """Copy until the lease is lost. Raises StoreAway once it has ended."""
+        """Copy until the lease is lost. Raises StoreAway if the store is still away when the lease ends."""
         while self._leading:
             try:
                 await self._read()
@@ -367,11 +323,12 @@ class Copier:
         if start == "next":
             await self._store.put_offset(self._replay.name, -self._clock.mesh_ms())
         began = await self._began()
-        await self._progress.begin(log[0].ready if start == "next" or log[0].ready == 0 else None)
+        length = log[0].ready if start == "next" or log[0].ready == 0 else None
+        await self._report(NOT_ALL if length is None else length)
         self._say("copies")
         reading = self._reading = LogReader(self._broker, self._clock, self._replay, start, began, self._look)
         try:
-            await self._follow(reading)
+            await self._follow(reading, length)
         finally:
             reading.end()
             self._reading = None
@@ -383,23 +340,42 @@ class Copier:
         await self._store.put_offset(self._replay.beginning, began)
         return began
 
-    async def _follow(self, reading: LogReader) -> None:
-        due = self._clock.monotonic() + RENEW_EVERY
+    async def _follow(self, reading: LogReader, length: int | None) -> None:
+        """`length`: the messages in the log, if none of them is left to copy."""
+        now = self._clock.monotonic
+        due, look_at = now() + RENEW_EVERY, now() + LOOK_EVERY
         while self._leading and not reading.ended:
             done = reading.confirmed
             if done is not None:
                 await self._store.put_offset(self._replay.name, done + 1)
                 reading.acknowledge(done)
-            left = due - self._clock.monotonic()
+            left = due - now()
             if left <= 0:
                 due += RENEW_EVERY
                 if not await self._renew(LEASE):
                     return
             elif reading.confirmed is None:
-                await self._pause(min(left, await self._progress.look(reading.idle)))
+                if now() >= look_at:
+                    look_at = now() + LOOK_EVERY
+                    length = await self._measure(length) if reading.idle else None
+                await self._pause(min(left, look_at - now()))
+
+    async def _measure(self, before: int | None) -> int | None:
+        """The length of the log. If the last look found the same length, the whole log is copied."""
+        found = await self._broker.stats([self._replay.log])
+        length = found[0].ready if found else None
+        if length is not None and length == before:
+            await self._report(length)
+        return length
+
+    async def _report(self, copied: int) -> None:
+        if copied != self._told:
+            with suppress(RegistryAway):  # the next look tells it again
+                await self._tell(self._replay.queue, {self._replay.log: copied})
+                self._told = copied
 
     async def _pause(self, seconds: float) -> None:
-        """Wait, or until something changed."""
+        """Wait `seconds`, or until something changes."""
         await happens(self._look, seconds)
         self._look.clear()
 

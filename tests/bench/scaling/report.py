@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from meshq.scaling.simulate.outcomes import about
+from meshq.scaling.simulate.runs import about
 from meshq.scaling.simulate.traces import Trace
 from tests.bench.scaling.choices import ControllerChoice
 from tests.bench.scaling.trouble import Outcome, run

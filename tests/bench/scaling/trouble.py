@@ -52,12 +52,18 @@ class TroubledCluster(SimulatedCluster):
         self.killed = 0
         """Messages that were worked on when a replica's grace was over."""
         self.failed = 0
+        self._retried = 0
         self._day = with_troubles(trace)
         self._failures = Random(f"failures:{trace.name}:{seed}")
         self._rolled_at = -math.inf
         """When the last rollout began: replicas ordered before are replaced."""
         self._terminated: set[SimulatedPod] = set()
         super().__init__(trace, seed)
+
+    @property
+    def published(self) -> int:
+        """All messages that entered the queue, with retries."""
+        return self._next + self._retried
 
     def scale(self, wanted: int, now: float) -> None:
         if self._outdated:  # `replace` does it
@@ -111,7 +117,7 @@ class TroubledCluster(SimulatedCluster):
                     self._plan(back, self._retry, None, (back, work, failures + 1), now)
 
     def _retry(self, _: None, message: Message, failed_at: float, now: float) -> None:
-        self.published += 1
+        self._retried += 1
         self.queue.append(message)
         self._hand_out(now)
 
@@ -145,7 +151,7 @@ class Point(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """See meshq.scaling.simulate.outcomes.figures."""
+    """See meshq.scaling.simulate.runs._figures."""
 
     trace: str
     controller: str
@@ -182,7 +188,7 @@ class TroubledRun(SimulatedRun):
         )
 
     def _count(self, second: int) -> None:
-        counted_at, published = self._counts["counted_at"], self._cluster.published
+        counted_at, published = self._counts["counted_at"], self._troubled.published
         super()._count(second)
         self._reads_zero = any(missing and span.holds(second) for span, missing in self._trace.outages)
         self._rate = 0.0 if counted_at is None else (published - self._published) / (second - counted_at)

@@ -116,7 +116,7 @@ metadata:
 spec:
   type: {{ .Values.gateway.serviceType }}
   selector: {app.kubernetes.io/name: meshq-gateway}
-  ports: # by number: so the gateway finds the port of a listener
+  ports: # numeric, so that the gateway can find each listener's port
     - {name: http, port: 80, targetPort: 8080}
     - {name: https, port: 443, targetPort: 8443}
 ---

@@ -9,7 +9,7 @@ stringData:
   # The user of the control API, whom services know by this name. `meshq policy apply` leaves it as it is.
   username: meshq-control
   password: {{ toJson .Values.password }}
-  # By it the nodes know each other.
+  # The Erlang cookie, with which the nodes authenticate each other.
   cookie: {{ toJson .Values.password }}
   default_user.conf: |
     default_user = meshq-control
@@ -146,7 +146,7 @@ spec:
           readinessProbe:
             tcpSocket: {port: amqp}
             timeoutSeconds: 5
-          lifecycle: # another node leads its queues before it goes, and none goes whom a queue cannot do without
+          lifecycle: # hand over queue leadership first, and wait while a quorum depends on this node
             preStop: {exec: {command: [sh, -c, "rabbitmq-upgrade await_online_quorum_plus_one -t 300; rabbitmq-upgrade drain -t 60"]}}
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.rabbitmq.resources }}

@@ -131,7 +131,7 @@ metadata:
   annotations: {cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/meshq-webhook}
   {{- end }}
 webhooks:
-  # In a marked namespace every pod that says nothing else.
+  # In a marked namespace: every pod that does not opt out.
   - name: namespaces.inject.meshq.io
     namespaceSelector:
       matchExpressions:

@@ -1,5 +1,7 @@
-"""`meshq retire`: remove a major version from the mesh, or say why it is still in use."""
+"""`meshq retire` removes a major version from the mesh, or says why it is still in use. `meshq gc` deletes the queues
+of services that are gone."""
 
+import sys
 from typing import Annotated, Any
 
 import typer
@@ -7,13 +9,14 @@ import typer
 from meshq.cli import reach, tables
 from meshq.cli.asking import ask, reached, request, segment
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import checked
-from meshq.cli.show import AsFormat, ControlUrl, Format, write
+from meshq.cli.given import checked, duration_option
+from meshq.cli.show import AsFormat, ControlUrl, DryRun, Format, as_text, progress, write
+from meshq.cli.tables import Cell, Columns, Table, clean, table
 from meshq.core.selectors import parse_address
-from meshq.core.units import parse_duration_ms
+from meshq.core.units import counted
 
 RETIRE_SECONDS = 60.0
-"""Seconds. The control API watches a queue for a few seconds before it deletes it."""
+"""Longer than other timeouts, because the control API spends a few seconds checking that the queues are gone."""
 
 
 def _check_major(text: str) -> None:
@@ -41,13 +44,7 @@ def retire(
         ),
     ] = False,
     quiet_for: Annotated[
-        str,
-        typer.Option(
-            "--quiet-for",
-            metavar="D",
-            help="How long ago the last call must be, at most 1d.",
-            callback=checked(parse_duration_ms),
-        ),
+        str, duration_option("--quiet-for", help="How long ago the last call must be, at most 1d.")
     ] = "1h",
     output: AsFormat = Format.TABLE,
     control: ControlUrl = None,
@@ -87,3 +84,59 @@ def _tell(found: dict[str, Any], output: Format) -> None:
         typer.echo(f"{found['topic']} {done} retired; {queues}")
     if found["warning"]:
         typer.echo(f"meshq: {found['warning']}", err=True)
+
+
+AT_ONCE = 50
+"""Queues per request."""
+GC_SECONDS = 120.0
+"""Timeout of one request. The control API spends a few seconds checking that the deleted queues are gone."""
+
+
+def gc(
+    dry_run: DryRun = False,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Delete subscriptions too. A service that only sleeps misses all events from then on."
+        ),
+    ] = False,
+    output: AsFormat = Format.TABLE,
+    control: ControlUrl = None,
+) -> None:
+    """Delete the queues of services that are gone.
+
+    Those are services and versions that the registry does not know any more. Queues with messages or a consumer stay, and so do
+    subscriptions, unless you say --force. For a version that the registry still knows, use `meshq retire`.
+    """
+    with reached(control) as way:
+        found = ask(way, request("GET", "/v1/gc", force=force))
+        free = [row["queue"] for row in found if row["outcome"] == "deleted"]
+        if free and not dry_run:
+            if sys.stdin.isatty():
+                # Standard output carries only the outcome.
+                typer.echo(f"{as_text(_gc_table(found, would=True))}\n", err=True)
+                typer.confirm(f"delete {counted(len(free), 'queue')}?", abort=True, err=True)
+            outcomes: dict[str, Any] = {}
+            with progress("deleting queues", len(free)) as done:
+                for first in range(0, len(free), AT_ONCE):
+                    some = request("POST", "/v1/gc", {"queues": free[first : first + AT_ONCE]}, force=force)
+                    outcomes |= {row["queue"]: row for row in ask(way, some, GC_SECONDS)}
+                    done(min(first + AT_ONCE, len(free)), "")
+            found = [outcomes.get(row["queue"], {**row, "outcome": "kept"}) for row in found]
+    write(found, lambda body: _gc_table(body, would=dry_run), output)
+
+
+def _gc_table(body: list[dict[str, Any]], would: bool) -> Table:
+    columns: Columns = {
+        "QUEUE": lambda row: clean(row["queue"]),
+        ">READY": "ready",
+        "OUTCOME": lambda row: _outcome(row, would),
+        "NOTE": "detail",
+    }
+    return table(body, "no queue is left over: the registry knows the services of all", columns)
+
+
+def _outcome(row: dict[str, Any], would: bool) -> Cell:
+    if row["outcome"] == "kept":
+        return Cell("kept", "yellow")
+    return Cell("would be deleted" if would else "deleted")

@@ -1,28 +1,16 @@
-"""The checked options of a manifest for scaling, and the parts that all kinds share.
-
-Facts about Kubernetes: tolerances per HPA are behind a feature gate that is off in 1.33 and on from 1.35 (a
-kube-apiserver without them drops the field); an HPA with `minReplicas: 0` needs a gate that is off until 1.36 and on
-from 1.37."""
+"""The options of `meshq scale manifest`, and their checks."""
 
 import re
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from meshq.core.maps import BadPolicy
+from meshq.core.maps import BadMap
 from meshq.core.names import BadName, check_service, parse_major
 from meshq.core.scaling.policy import read_policy
-from meshq.core.scaling.values import DEFAULT_MAX
 from meshq.scaling import GRPC_PORT
 
-METRIC = "meshq-desired-replicas"
-"""In the External Metrics API."""
-SERIES = "meshq_scale_desired_replicas"
-"""In Prometheus."""
 SERVER = "meshq-signals"
 """The usual name of the server's Service and service account."""
-
-TOLERANCE_KNOWN, TOLERANCE_ON, ZERO_ON = (1, 33), (1, 35), (1, 37)
-"""Versions of Kubernetes; see above."""
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _SERVICE = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
@@ -46,28 +34,28 @@ class SignalsService(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ManifestPlan:
-    """To be checked by `check`."""
+    """The options of `meshq scale manifest`. Validate them with `check`."""
 
     service: str
-    major: int | None = None
+    major: int | None
     """None if the service has one version."""
-    namespace: str = "default"
-    deployment: str = ""
-    """"": the service's name."""
-    min: int | None = None
-    """None: as low as the way of scaling can go."""
-    max: int = DEFAULT_MAX
-    wait: str | None = None
-    """None: as in the service's scaling policy; so is `quantile`."""
-    quantile: float | None = None
-    address: str = ""
-    """Host and port of the gRPC of `meshq signals`; "": `meshq-signals` in the same namespace."""
-    kubernetes: tuple[int, int] = TOLERANCE_ON
-    prometheus: str = ""
+    namespace: str
+    deployment: str
+    """Defaults to the service's name."""
+    min: int | None
+    """None: the lowest number that the scaler supports."""
+    max: int
+    wait: str | None
+    """None for `wait` or `quantile` keeps the value in the service's scaling policy."""
+    quantile: float | None
+    address: str
+    """The gRPC `host:port` of `meshq signals`; defaults to `meshq-signals` in the same namespace."""
+    kubernetes: tuple[int, int]
+    prometheus: str
     """The URL at which KEDA asks Prometheus instead of meshq."""
-    scale_to_zero: bool = False
+    scale_to_zero: bool
     """Whether the cluster has turned on the feature gate HPAScaleToZero."""
-    with_apiservice: bool = False
+    with_apiservice: bool
 
     @property
     def target(self) -> str:
@@ -119,7 +107,7 @@ def _check_policy(plan: ManifestPlan) -> None:
     given = {"wait": plan.wait, "quantile": plan.quantile, "min": plan.min, "max": plan.max}
     try:
         read_policy({key: value for key, value in given.items() if value is not None})
-    except BadPolicy as error:
+    except BadMap as error:
         key, message = error.faults[0]
         raise BadPlan(f"--{key}", message) from error
 
@@ -137,29 +125,3 @@ def parse_version(text: str) -> int:
         return parse_major(text)
     except BadName as error:
         raise BadPlan("--version", str(error)) from error
-
-
-def wishes(plan: ManifestPlan) -> dict[str, str]:
-    """The client's changes to the scaling policy, as texts for KEDA's metadata."""
-    said = {
-        "min": None if plan.min is None else str(plan.min),
-        "max": str(plan.max),
-        "wait": plan.wait,
-        "quantile": None if plan.quantile is None else f"{plan.quantile:g}",
-    }
-    return {key: value for key, value in said.items() if value is not None}
-
-
-def without_wishes(plan: ManifestPlan, what: str) -> None:
-    """Raises BadPlan for wishes that `what` cannot pass on."""
-    for option, value in (("--wait", plan.wait), ("--quantile", plan.quantile)):
-        if value is not None:
-            raise BadPlan(
-                option,
-                f"{what} cannot tell meshq of it: leave it out, and set it in the scaling policy of {plan.service}",
-            )
-
-
-def labels(plan: ManifestPlan) -> dict[str, str]:
-    """The labels of the version, for KEDA's metadata, series and external metrics."""
-    return {"service": plan.service, **({} if plan.major is None else {"version": str(plan.major)})}

@@ -1,9 +1,9 @@
-"""The direct mode: Deployments are scaled by meshq's decisions without KEDA or an HPA.
+"""The direct mode: meshq scales Deployments itself, without KEDA or an HPA.
 
 Only the leading replica of the server acts. Unknown figures change nothing, and with stale figures a Deployment can
 only grow. More replicas are ordered at once. To remove replicas, the least busy instances are told to drain, and their
 pods are deleted when they have finished their messages (meshq.core.scaling.deployment). A failure is logged once and
-tried again in the next pass; other Deployments go on.
+retried in the next pass; other Deployments are not affected.
 
 MESHQ_SIGNALS_DIRECT lists the Deployments and their topics: `shop/orders-v2=orders.v2`, `shop/orders-v2=orders.v2:1-5`.
 """
@@ -11,14 +11,15 @@ MESHQ_SIGNALS_DIRECT lists the Deployments and their topics: `shop/orders-v2=ord
 import asyncio
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
+from meshq.core.instances import Instance, State
 from meshq.core.names import BadName, check_service, parse_topic
 from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, Scale, ScalingSteps, planned, straight
 from meshq.core.scaling.values import EVERY
-from meshq.ports import RegistryAway
-from meshq.scaling.direct.drains import Drains
+from meshq.ports import Clock, RegistryAway
 from meshq.scaling.figures import Signals, Wishes
 from meshq.tasks import happens
 
@@ -42,7 +43,7 @@ class ScaledDeployment(NamedTuple):
 
 
 def parse_target(text: str) -> ScaledDeployment:
-    """Raises ValueError, which shows the right form."""
+    """Raises ValueError."""
     match = _TARGET.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:120]!r} is not a Deployment to scale: {FORM}")
@@ -62,7 +63,7 @@ def parse_target(text: str) -> ScaledDeployment:
 
 
 def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:
-    """Comma-separated. Raises ValueError as `parse_target`, and for a Deployment that is named twice."""
+    """Parses a comma-separated list. Raises ValueError for a malformed target or a Deployment that is named twice."""
     targets = tuple(parse_target(part) for part in text.split(",") if part.strip())
     names = [target.name for target in targets]
     twice = next((name for name in names if names.count(name) > 1), None)
@@ -77,7 +78,7 @@ class DeploymentApi(Protocol):
     async def scale(self, namespace: str, deployment: str) -> Scale: ...
 
     async def set_replicas(self, namespace: str, deployment: str, replicas: int, version: str) -> None:
-        """Also raises ClusterFault if the Deployment has another `version` now."""
+        """Also raises ClusterFault if the Deployment's resource version is no longer `version`."""
 
     async def pods(self, namespace: str, selector: str) -> Sequence[Pod]: ...
 
@@ -88,10 +89,10 @@ class DeploymentApi(Protocol):
 
 
 class DirectScaler:
-    """No Deployment may be twice in `targets`."""
+    """`targets` must name each Deployment at most once."""
 
     def __init__(
-        self, signals: Signals, cluster: DeploymentApi, targets: Sequence[ScaledDeployment], drains: Drains
+        self, signals: Signals, cluster: DeploymentApi, targets: Sequence[ScaledDeployment], drains: "Drains"
     ) -> None:
         self._signals = signals
         self._cluster = cluster
@@ -106,10 +107,8 @@ class DirectScaler:
         self._called = asyncio.Event()
 
     async def conflicts(self) -> Sequence[str]:
-        """For the start: a sentence for each Deployment that another program scales. Raises ClusterFault if that is
-        unknown."""
-        found = [(target, await self._scaled_by(target)) for target in self._targets]
-        return [_conflict(target, scaler) for target, scaler in found if scaler]
+        """The startup check: one message for each Deployment that another program scales. Raises ClusterFault."""
+        return [conflict for target in self._targets if (conflict := await self._conflict(target))]
 
     async def run(self) -> None:
         """Runs until it is cancelled: a pass every 5 s, and one at once for topics with new decisions."""
@@ -142,7 +141,9 @@ class DirectScaler:
         try:
             await self._bring(target, signal.decision.desired, signal.decision.stale)
         except ClusterFault as fault:
-            self._say(target, str(fault))
+            if self._faults.get(target.name) != str(fault):
+                self._faults[target.name] = str(fault)
+                log.warning("%s cannot be scaled: %s; trying again every %g s", target.name, fault, EVERY)
         else:
             if self._faults.pop(target.name, None) is not None:
                 log.info("%s is scaled again", target.name)
@@ -178,25 +179,90 @@ class DirectScaler:
         log.info("%s: %s was told to drain, with %d messages in flight", target.name, occupant.id, occupant.in_flight)
 
     async def _was_changed(self, target: ScaledDeployment, replicas: int) -> None:
-        """Another program or person changed the replicas, or they are seen for the first time. A person's change is
-        undone, but another scaler would go on."""
+        """Handles a replica count that is new or was changed from outside. A person's change is undone; another scaler
+        raises ClusterFault, because it would keep changing the count.
+        """
         known = self._ordered.pop(target.name, None)
-        if scaler := await self._scaled_by(target):
-            raise ClusterFault(_conflict(target, scaler))
+        if conflict := await self._conflict(target):
+            raise ClusterFault(conflict)
         if known is not None:
             log.warning("another program or person changed %s from %d to %d replicas", target.name, known, replicas)
 
-    async def _scaled_by(self, target: ScaledDeployment) -> str:
-        return ", ".join(await self._cluster.scalers(target.namespace, target.deployment))
+    async def _conflict(self, target: ScaledDeployment) -> str:
+        """The message for a Deployment that another program scales; "" if there is no such program."""
+        others = ", ".join(await self._cluster.scalers(target.namespace, target.deployment))
+        if not others:
+            return ""
+        return (
+            f"{target.name} is scaled by {others} already, and two would undo each other's work: delete that one, or take "
+            f"{target.name} out of the direct mode"
+        )
 
-    def _say(self, target: ScaledDeployment, fault: str) -> None:
-        if self._faults.get(target.name) != fault:
-            self._faults[target.name] = fault
-            log.warning("%s cannot be scaled: %s; trying again every %g s", target.name, fault, EVERY)
+
+PATIENCE = 21 * 60.0
+"""Seconds that an instance may drain: the 20 min that an app may spend on a message, plus 1 min to hear of the end."""
 
 
-def _conflict(target: ScaledDeployment, scaler: str) -> str:
-    return (
-        f"{target.name} is scaled by {scaler} already, and two would undo each other's work: delete that one, or take {target.name} out of "
-        "the direct mode"
-    )
+@dataclass(slots=True)
+class _Drain:
+    since: float
+    """When the instance was told to drain, or was first seen draining."""
+    renewed_ms: int | None = None
+    """The time of the instance's latest renewal when it was first seen draining."""
+    said: bool = False
+    """Whether the overdue drain has been logged."""
+
+    def is_done(self, instance: Instance, now: float) -> bool:
+        """Call this at each pass. A drain is done when a later renewal reports no message in flight, or it is overdue."""
+        in_flight = instance.load.in_flight
+        if self.renewed_ms is None and instance.state is State.DRAINING:
+            self.renewed_ms = instance.last_seen_ms
+        if now - self.since < PATIENCE:
+            return self.renewed_ms is not None and instance.last_seen_ms > self.renewed_ms and not in_flight
+        if in_flight and not self.said:
+            self.said = True
+            log.warning(
+                "%s has had %d messages in flight for %g min since it was told to drain: its pod is removed, and other replicas handle them again",
+                instance.id,
+                in_flight,
+                PATIENCE / 60,
+            )
+        return True
+
+
+@dataclass(slots=True)
+class Drains:
+    """Tracks the draining instances of each topic. In-flight counts arrive with renewals, so only a renewal after the
+    drain command counts. The registry records these commands, so a new leader can take over.
+
+    `instances(topic)` returns the last known instances. `order_drain(service, instance)` returns False if there is no
+    such instance, and raises RegistryAway.
+    """
+
+    instances: Callable[[str], Sequence[Instance]]
+    order_drain: Callable[[str, str], Awaitable[bool]]
+    clock: Clock
+    _drains: dict[str, dict[tuple[str, int], _Drain]] = field(default_factory=dict)
+    """Topic -> id and generation of an instance -> its drain."""
+
+    def occupants(self, topic: str) -> list[Occupant]:
+        before, now = self._drains.get(topic, {}), self.clock.monotonic()
+        drains = self._drains[topic] = {}
+        found = []
+        for instance in self.instances(topic):
+            if instance.state is State.DOWN:
+                continue
+            key = instance.id, instance.generation
+            if key in before or instance.commands.drain or instance.state is State.DRAINING:
+                drains[key] = before.get(key) or _Drain(now)
+            host = instance.address.rpartition(":")[0].strip("[]")
+            done = key in drains and drains[key].is_done(instance, now)
+            found.append(Occupant(instance.service, instance.id, host, instance.load.in_flight, key in drains, done))
+        return found
+
+    async def order(self, topic: str, occupant: Occupant) -> None:
+        now = self.clock.monotonic()
+        if await self.order_drain(occupant.service, occupant.id):
+            for instance in self.instances(topic):
+                if instance.id == occupant.id:
+                    self._drains[topic][instance.id, instance.generation] = _Drain(now)

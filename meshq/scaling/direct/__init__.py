@@ -1,1 +1,0 @@
-"""Kubernetes Deployments scaled without KEDA or an HPA."""

@@ -1,1 +1,0 @@
-"""Kubernetes manifests for scaling by meshq's figures."""
