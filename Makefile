@@ -85,8 +85,11 @@ side-by-side = $(pytest) -n $(or $(JOBS),4) --dist loadfile --no-loadscope-reord
 test: $(ready) need-servers need-node need-dig  ## every promise once; finds or brings RabbitMQ and Redis
 	@$(side-by-side) $(ARGS)
 
-test-all: $(ready) need-servers need-node need-dig need-browser  ## what `make test` leaves out: other brokers, containers, what takes long
-	@MESHQ_TEST_LONG=1 $(side-by-side) -m "long or docker" $(ARGS)
+# The browser runs apart: a container that starts or ends changes the machine's addresses, and Chromium then drops its requests,
+# also those to localhost (ERR_NETWORK_CHANGED). pytest ends with 5 if ARGS chooses no test.
+test-all: $(ready) need-servers need-node need-dig need-browser  ## what `make test` leaves out: a browser, other brokers, containers, what takes long
+	@MESHQ_TEST_LONG=1 $(pytest) tests/e2e -m browser $(ARGS) || test $$? = 5
+	@MESHQ_TEST_LONG=1 $(side-by-side) -m "(long or docker) and not browser" $(ARGS)
 
 unit: $(ready) need-node  ## only what needs no servers
 	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/typing $(ARGS)

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from tests.servers.processes import NoServer
+
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
@@ -17,19 +19,18 @@ NAMES = ("chromium", "chromium-browser", "google-chrome")
 PATIENCE_MS = 60_000
 
 
-def chromium() -> str | None:
-    return next((found for name in NAMES if (found := shutil.which(name))), None)
-
-
 @contextmanager
 def browser_page(**how: Any) -> Iterator["Page"]:
-    """`how`: as for playwright's `new_page`."""
+    """`how`: as for playwright's `new_page`. Raises NoServer if the machine has no Chromium."""
+    program = next(filter(None, map(shutil.which, NAMES)), None)
+    if program is None:
+        raise NoServer("there is no Chromium here: `make need-browser` installs it")
     if str(PLAYWRIGHT) not in sys.path:
         sys.path.insert(0, str(PLAYWRIGHT))
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium())
+        browser = playwright.chromium.launch(executable_path=program)
         try:
             page = browser.new_page(**how)
             page.set_default_timeout(PATIENCE_MS)

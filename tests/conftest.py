@@ -73,7 +73,7 @@ def pytest_report_header() -> list[str]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    left_out = set() if find.LONG else {"long", "docker"}
+    left_out = set() if find.LONG else {"long", "docker", "browser"}
     if _without_docker():
         left_out.add("docker")
     if _without_kubernetes():

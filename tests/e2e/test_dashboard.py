@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.browser import browser_page, chromium
+from tests.browser import browser_page
 from tests.e2e.desk import until
 from tests.e2e.dev_mesh import ask, echo, free_ports, running, write_mesh
 from tests.fault.proxy import proxies
@@ -19,6 +19,8 @@ from tests.servers.rabbitmq import Cluster
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
+
+pytestmark = pytest.mark.browser
 
 STEPS = 80
 """More than there is on any page to go to."""
@@ -38,12 +40,11 @@ INDENTED = r"""{
 
 @pytest.fixture
 def page() -> Iterator["Page"]:
-    if chromium() is None:
-        pytest.skip("there is no Chromium here: `make need-browser` installs it")
     with browser_page() as page:
         faults: list[str] = []
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda said: faults.append(said.text) if "Security Policy" in said.text else None)
+        page.on("requestfailed", lambda request: print(request.url, request.failure))
         yield page
         print(page.inner_text("body"))  # pytest shows it if the test fails
         assert faults == []
@@ -59,7 +60,6 @@ def go_to(page: "Page", selector: str) -> None:
     raise AssertionError(f"Tab never leads to {selector}")
 
 
-@pytest.mark.long
 def test_from_the_picture_to_the_replay_of_a_dead_letter(page: "Page", tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo("orders", free_ports(), version="2.1.0"))
     with running(tmp_path / "mesh", "--control-port", "0", MESHQ_LOG_LEVEL="info") as dev:
@@ -86,7 +86,6 @@ def test_from_the_picture_to_the_replay_of_a_dead_letter(page: "Page", tmp_path:
         dev.wait_for("operator: POST /v1/dead/orders.v2/replay")
 
 
-@pytest.mark.long
 def test_calls_follow_a_route_policy_that_is_edited(page: "Page", tmp_path: Path) -> None:
     first = free_ports()
     write_mesh(tmp_path / "mesh", echo("orders", first), echo("orders", first + 10, version="2.0.0"))
@@ -104,13 +103,24 @@ def test_calls_follow_a_route_policy_that_is_edited(page: "Page", tmp_path: Path
             until(partial(_is_served_by, dev.control, f"orders/{major}.0.0/"))
 
 
+def test_a_page_whose_script_does_not_arrive_says_what_to_do(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path / "mesh", echo("orders", free_ports()))
+    with running(tmp_path / "mesh", "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
+        page.route("**/words.js", lambda route: route.abort(), times=1)
+        page.goto(dev.control)
+        page.wait_for_selector("text=reload the page")
+        page.reload()
+        page.wait_for_selector("h1:text-is('Nothing is wrong')")
+        assert "reload the page" not in page.inner_text("body")
+
+
 def _is_served_by(control: str, instance: str) -> bool:
     return ask(control, "GET", "/v1/call/orders/a").headers.get("Meshq-Served-By", "").startswith(instance)
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
-@pytest.mark.long
 def test_an_outage_is_shown_as_one(
     page: "Page", tmp_path: Path, rabbitmq: Cluster, broker_url: str, redis_url: str
 ) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from meshq.core.http import HttpResponse
 from meshq.ports import Exchange
-from tests.browser import browser_page, chromium
+from tests.browser import browser_page
 from tests.gateway_rig import World, run
 from tests.http_tools import PATIENCE, Handler
 from tests.servers.processes import LOOPBACK
@@ -18,7 +18,7 @@ from tests.servers.processes import LOOPBACK
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.browser
 
 ROUTES = """
 listeners: [{port: PORT}]
@@ -40,8 +40,6 @@ def form(exchange: Exchange) -> None:
 
 def browse(tmp_path: Path, visit: Callable[["Page", Answer], None], *, scripts: bool) -> None:
     """`visit` begins on a page that has the form. The app must get the request once, whatever the browser does."""
-    if chromium() is None:
-        pytest.skip("there is no Chromium here: `make need-browser` installs it")
     faults: list[str] = []
 
     def look(port: int, answer: Answer) -> None:
