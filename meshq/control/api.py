@@ -168,6 +168,8 @@ class ControlHandlers:
             case ["routes", service]:
                 dry_run = bodies.read_flag(query, "dryRun")
                 return await routes.answer(mesh.pictures, mesh.clock, request, unquote(service), dry_run=dry_run)
+            case ["instances", ident] if "/" not in ident and request.method in READS:
+                view = partial(self._instance, unquote(ident))
             case ["instances", below]:
                 return await commands.answer(mesh.pictures, request, below, query.get("service"))
             case ["subscriptions", below]:
@@ -178,8 +180,10 @@ class ControlHandlers:
                 return await garbage.answer(mesh.retiring, request, force=bodies.read_flag(query, "force"))
             case ["services", _] if named is not None and request.method not in READS:
                 return await registration.answer(mesh.pictures, self._tokens, request, named)
+            case ["services", _] if named is not None:
+                view, query = partial(self._instance, named.id), {**query, "service": named.service}
             case ["services", below]:
-                view = partial(self._service, unquote(below)) if named is None else partial(self._instance, named)
+                view = partial(self._service, unquote(below))
             case ["scale", service]:
                 view, query = self._scale, {**query, "service": unquote(service)}
             case _ if path in self._views:
@@ -199,8 +203,8 @@ class ControlHandlers:
         instances = await self._explained(found["instances"])
         return views.services_answer(picture, paging.answer(instances, query, OF_INSTANCE) if only_instances else found)
 
-    async def _instance(self, named: registration.Named, _: Query) -> HttpResponse:
-        found = commands.find(await self._mesh.pictures.now(), named.id, named.service)
+    async def _instance(self, ident: str, query: Query) -> HttpResponse:
+        found = commands.find(await self._mesh.pictures.now(), ident, query.get("service"))
         return as_json((await self._explained([views.instance(found)]))[0])
 
     async def _instances(self, query: Query) -> HttpResponse:

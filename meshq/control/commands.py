@@ -9,7 +9,7 @@ from meshq.control.pictures import CurrentPicture
 from meshq.core import views
 from meshq.core.errors import Code, refuse, refusing
 from meshq.core.findings import some
-from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
+from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
 from meshq.core.instances import Instance, Snapshot
 from meshq.core.self_requests import parse_pause
 
@@ -20,9 +20,7 @@ async def answer(pictures: CurrentPicture, request: HttpRequest, below: str, ser
     """`below` is the path after `/v1/instances/`, still quoted."""
     ident, slash, what = (unquote(part) for part in below.partition("/"))
     if not slash:
-        if request.method not in READS:
-            return method_not_allowed(b"GET, HEAD", "to change something, POST to .../pause, .../resume or .../drain")
-        return as_json(views.instance(find(await pictures.now(), ident, service)))
+        return method_not_allowed(b"GET, HEAD", "to change something, POST to .../pause, .../resume or .../drain")
     if what not in ("pause", "resume", "drain"):
         return no_such_path("here are /v1/instances/<id>, and /pause, /resume and /drain below it")
     if request.method != b"POST":

@@ -162,6 +162,7 @@ class Outgoing:
         """Calls to send again when the broker is back."""
         self._packs: dict[str, list[str]] = {}
         """The id of a message, which is that of its first call -> the other calls in it."""
+        self._most_packs = 0
         self._broker.on_state(lambda _: self.on_broker_state())
         self.on_broker_state()
 
@@ -177,7 +178,6 @@ class Outgoing:
     def forget(self, message_id: str) -> None:
         self._again.discard(message_id)
         self._unsent.pop(message_id, None)
-        self._packs.pop(message_id, None)
 
     def unpack(self, message_id: str) -> list[str]:
         """All calls of the message with this id."""
@@ -316,6 +316,13 @@ class Outgoing:
         first = group[0]
         if len(group) > 1 and self._publish(first, b"".join([each.message for each in group]), left_ms):
             self._packs[first.id] = [each.id for each in group[1:]]
+            if len(self._packs) > self._most_packs:
+                self._drop_ended_packs()
             return
         for each in group:
             self._send_or_refuse(each, left_ms)
+
+    def _drop_ended_packs(self) -> None:
+        """A pack does not end with its first call: that caller may hang up while the others wait."""
+        self._packs = {first: others for first, others in self._packs.items() if any(map(self._calls.get, others))}
+        self._most_packs = 2 * len(self._packs) + MAX_CALLS

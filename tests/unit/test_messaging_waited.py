@@ -14,7 +14,7 @@ from meshq.core import topology
 from meshq.core.call import Call, Durable
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, header
-from meshq.core.instances import EMPTY, Instance, ServiceRecord, Snapshot, State
+from meshq.core.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.message import Fault, Message, Request, Response, decode, encode
 from meshq.core.names import parse_version
 from meshq.core.selectors import parse_address
@@ -287,6 +287,26 @@ def test_a_caller_that_hangs_up_frees_its_place() -> None:
         await until(lambda: world.metrics.events["late_reply"])
 
     run(test)
+
+
+def test_calls_that_came_back_together_are_refused_also_if_the_first_caller_has_hung_up() -> None:
+    async def test(world: World) -> None:
+        found = WITH_ORDERS.services["orders"]
+        roomy = replace(found, instances=(replace(found.instances[0], load=Load(capacity=32)),))
+        world.picture = replace(WITH_ORDERS, services={"orders": roomy})
+        arrived: list[Delivery] = []
+        await world.orders.declare(topology.service("orders.v1"))
+        world.orders.subscribe("meshq.orders.v1.call", 1, arrived.append)
+        give_up = world.ask()
+        world.ask()
+        await until(lambda: arrived)
+        first, _ = decode(arrived[0].body)
+        give_up()
+        world.picture = EMPTY
+        world.waited.on_unroutable(first.id)
+        assert code(await world.answer()) == "unavailable"
+
+    run(test, consume=False)
 
 
 # --- bounds ------------------------------------------------------------------------------------------------------------------------

@@ -217,6 +217,7 @@ def test_an_instance_that_is_not_ready_says_why_and_since_when() -> None:
         alone = (await mesh.ask("GET", "/v1/services/orders/instances/sick")).body
         assert alone == next(each for each in whole["instances"] if each["id"] == "sick")
         assert alone["fault"] == fault
+        assert (await mesh.ask("GET", "/v1/instances/sick")).body == alone
         (version,) = (await mesh.ask("GET", "/v1/overview")).body["overview"]["services"]["orders"]["versions"]
         assert version["faults"] == ["GET /healthz answered 503"]
         shown = (await mesh.meshq("instances")).out.splitlines()

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
-from meshq.adapters.amqp.management import TIMEOUT, endpoint
+from meshq.adapters.amqp.management import endpoint
 from meshq.core.definitions import IDENTITY, Definitions, Difference, differences
 from meshq.ports import Clock
 
@@ -25,7 +25,7 @@ class Administration:
         self._clock = clock
         self._endpoint = endpoint(broker_url, management_url, clock)
 
-    def said(self, path: str, seconds: float = TIMEOUT) -> Any:
+    def said(self, path: str, seconds: float | None = None) -> Any:
         """The JSON at `/api/<path>`."""
         try:
             return json.loads(self._endpoint.ask(f"/api/{path}", seconds=seconds))

@@ -191,11 +191,11 @@ class Endpoint:
         self._where = f"{self._host}:{self._port}"
         self._clock = clock
 
-    def ask(self, target: str, method: str = "GET", body: bytes | None = None, seconds: float = TIMEOUT) -> bytes:
+    def ask(self, target: str, method: str = "GET", body: bytes | None = None, seconds: float | None = None) -> bytes:
         """Ask for a path and query below the URL. Blocks. The OSError says why there is no answer."""
         for pause in (0, *PAUSES):
             time.sleep(pause)
-            status, answer = self._ask_once(target, method, body, seconds)
+            status, answer = self._ask_once(target, method, body, seconds or TIMEOUT)
             if status in SUCCESS:
                 return answer
             if status != HTTPStatus.INTERNAL_SERVER_ERROR:
