@@ -350,10 +350,9 @@ def _sidecar(wanted: _Wanted, choice: SidecarChoice) -> dict[str, Any]:
 
 def _bytes(quantity: str) -> int:
     """Parses a Kubernetes quantity such as `256Mi`."""
-    match = re.fullmatch(r"(\d+)([KMG]i|[kMG])?", quantity)
-    if match is None:
+    if not re.fullmatch(r"[0-9]{1,12}([KMG]i|[kMG])?", quantity):
         raise NotInjected(f"annotation {PREFIX}sidecar-memory-limit: give a whole amount such as 256Mi")
-    return parse_size(match[1] + ({"k": "KB"}.get(match[2], f"{match[2]}B") if match[2] else ""))
+    return parse_size(f"{quantity}B")
 
 
 # --- out --------------------------------------------------------------------------------------------------------------------

@@ -168,6 +168,12 @@ def test_who_can_have_no_sidecar_is_told_why(text: str, said: str) -> None:
         assert uninject(inject(text, SidecarChoice()).text).text == text
 
 
+@pytest.mark.parametrize("limit", ["256000000", "256000k", "256M", "250000Ki"])
+def test_the_memory_limit_in_the_units_of_kubernetes(limit: str) -> None:
+    found = settings(pod_of(inject(annotated(sidecar_memory_limit=limit), SidecarChoice())))
+    assert found["MESHQ_MAX_MEMORY"] == "128000000"
+
+
 def test_traces_are_set_up_by_the_names_of_opentelemetry() -> None:
     found = settings(pod_of(inject(annotated(otel_exporter_otlp_endpoint="http://collector:4318"), SidecarChoice())))
     assert found["OTEL_EXPORTER_OTLP_ENDPOINT"] == "http://collector:4318"
