@@ -77,9 +77,13 @@ def uninject(text: str) -> Result:
     manifest = Manifest(text)
     told: list[Told] = []
     for resource, template in _pods(manifest):
-        if is_injected(template):
+        if not is_injected(template):
+            continue
+        try:
             manifest.change(resource, _with(resource.value, TEMPLATES[resource.kind], out_of_pod(template)))
             told.append(Told(_name(resource), "uninjected"))
+        except WrittenElsewhere as refused:
+            told.append(Told(_name(resource), f"NOT uninjected: {refused}", refused=True))
     return Result(manifest.written(), told)
 
 

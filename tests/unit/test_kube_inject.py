@@ -184,6 +184,17 @@ def test_what_is_written_elsewhere_is_left_alone() -> None:
     assert "labels is an alias" in refusal(text)
 
 
+def test_a_sidecar_that_is_written_elsewhere_is_not_taken_out() -> None:
+    text = (
+        "x: &marks {meshq.io/injected: 0.1.0, team: shop}\n"
+        "kind: Pod\nmetadata: {name: a, annotations: *marks}\nspec: {containers: [{name: a}]}\n"
+    )
+    result = uninject(text)
+    (told,) = result.told
+    assert (result.text, told.refused) == (text, True)
+    assert "annotations is an alias" in told.what
+
+
 def test_a_pod_may_stay_out() -> None:
     text = annotated(inject="disabled")
     assert inject(text, SidecarChoice()).text == text
