@@ -132,7 +132,7 @@ def _parsed(text: str, keys: str) -> CommentedMap:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         problem = str(error.problem or "cannot be read").splitlines()[0]
         raise BadSettings([SettingFault("", f"not YAML: {problem}", line)]) from error
-    except YAMLError as error:
+    except (YAMLError, ValueError) as error:  # ValueError: an impossible date
         raise BadSettings([SettingFault("", f"not YAML: {str(error).splitlines()[0]}")]) from error
     if not isinstance(root, CommentedMap):
         raise BadSettings([SettingFault("", f"the file must hold a map with {keys}")])

@@ -190,6 +190,11 @@ def test_broken_yaml_is_told_with_its_line() -> None:
     assert fault.startswith("line 3: not YAML: ")
 
 
+def test_an_impossible_date_is_a_fault_of_the_file() -> None:
+    (fault,) = faults("mesh: 2026-02-30\n")
+    assert fault.startswith("not YAML: day ")
+
+
 def test_every_fault_is_told_at_once_in_the_order_of_the_file() -> None:
     found = faults(
         "meh: x\napps:\n  - {service: A, version: 1.0.0, command: x}\n  - {service: b, version: x, command: x, prt: 1}\n"
