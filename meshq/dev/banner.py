@@ -13,7 +13,8 @@ HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "LISTENS FOR IT")
 
 
 def lines(plan: Plan, file: Path, control: str, bold: Callable[[str], str]) -> Iterable[str]:
-    yield bold(f"mesh {plan.mesh}") + f": {summary(plan)}, from {_shown(file)}"
+    shown = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
+    yield bold(f"mesh {plan.mesh}") + f": {summary(plan)}, from {shown}"
     yield f"broker {_server(plan.broker)}, registry {_server(plan.registry)}, control API {control}"
     yield ""
     yield from table(plan)
@@ -67,8 +68,7 @@ def _scaled_row(places: Sequence[PlannedReplica]) -> Row:
 
 
 def _intercepted(unit: PlannedReplica) -> str:
-    named = unit.shared_ports
-    return ", ".join(f"{port} for {address}" for port, address in named.items())
+    return ", ".join(f"{port} for {address}" for port, address in unit.shared_ports.items())
 
 
 def _span(ports: Sequence[int]) -> str:
@@ -81,10 +81,3 @@ def _span(ports: Sequence[int]) -> str:
 
 def _server(url: str) -> str:
     return "embedded" if url == "embedded:" else re.sub(r"(?<=:)[^:@/]*(?=@)", "***", url)
-
-
-def _shown(file: Path) -> str:
-    try:
-        return str(file.relative_to(Path.cwd()))
-    except ValueError:
-        return str(file)

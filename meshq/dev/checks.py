@@ -7,7 +7,7 @@ import shutil
 import socket
 import subprocess
 from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,7 +33,7 @@ def free_port(preferred: int, taken: frozenset[int]) -> int:
     if preferred not in taken and preferred <= 65535 and _can_listen("127.0.0.1", preferred):
         return preferred
     while True:
-        with closing(socket.create_server(("127.0.0.1", 0))) as trial:
+        with socket.create_server(("127.0.0.1", 0)) as trial:
             port: int = trial.getsockname()[1]
         if port not in taken:
             return port
@@ -45,11 +45,8 @@ def missing(plan: Plan) -> list[SettingFault]:
         if not unit.directory.is_dir():
             faults.append(SettingFault(place(unit.app, index, "directory"), f"{unit.directory} is not a directory"))
         elif (program := first_word(unit.app.command)) and not _findable(program, unit):
-            faults.append(
-                SettingFault(
-                    place(unit.app, index, "command"), f"{program!r} was not found: is it installed, and in PATH?"
-                )
-            )
+            fault = f"{program!r} was not found: is it installed, and in PATH?"
+            faults.append(SettingFault(place(unit.app, index, "command"), fault))
     return faults
 
 
@@ -115,13 +112,10 @@ def _ports(units: Iterable[PlannedReplica], control_port: int) -> Iterator[_Port
 
 
 def _can_listen(host: str, port: int) -> bool:
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as trial:
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            trial.bind((host, port))
-            trial.listen(1)
-        except OSError:
-            return False
+    try:
+        socket.create_server((host, port)).close()
+    except OSError:
+        return False
     return True
 
 
@@ -152,12 +146,11 @@ def listens_on(session: int) -> list[int] | None:
 
 def _listeners() -> dict[str, int]:
     """Socket -> its port, for all listening sockets of this machine."""
-    return {
-        f"socket:[{fields[9]}]": int(fields[1].rpartition(":")[2], 16)
-        for table in ("/proc/net/tcp", "/proc/net/tcp6")
-        for fields in _rows(Path(table))
-        if fields[3] == "0A"
-    }
+    rows: list[list[str]] = []
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with suppress(OSError):
+            rows += map(str.split, Path(table).read_text().splitlines()[1:])
+    return {f"socket:[{row[9]}]": int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == "0A"}
 
 
 def _processes() -> Iterator[Path]:
@@ -179,10 +172,3 @@ def _session(process: Path) -> int | None:
         return int((process / "stat").read_text().rpartition(")")[2].split()[3])
     except OSError:
         return None
-
-
-def _rows(table: Path) -> list[list[str]]:
-    try:
-        return [line.split() for line in table.read_text().splitlines()[1:]]
-    except OSError:
-        return []

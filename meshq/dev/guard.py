@@ -25,16 +25,17 @@ def main() -> None:
             groups.add(group)
         else:
             groups.discard(group)
-    _tell(groups, signal.SIGTERM)
+    for group in groups:
+        signal_group(group, signal.SIGTERM)
     if groups:
         time.sleep(GRACE_SECONDS)
-    _tell(groups, signal.SIGKILL)
-
-
-def _tell(groups: set[int], number: signal.Signals) -> None:
     for group in groups:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(group, number)
+        signal_group(group, signal.SIGKILL)
+
+
+def signal_group(group: int, number: signal.Signals) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(group, number)
 
 
 if __name__ == "__main__":

@@ -53,15 +53,21 @@ class Output:
 
     def app(self, label: str, line: str) -> None:
         self._tails[label].append(line)
-        self._put(f"{self._prefix(label, self._app_bar)} {line}")
+        self.plain(f"{self._prefix(label, self._app_bar)} {line}")
 
     def said(self, label: str, line: str, wrong: bool = False) -> None:
         """Writes a sidecar's or the runner's line about `label`; RUNNER stands for the whole mesh."""
         start, end = ((_RED if wrong else _DIM), _RESET) if self._colour else ("", "")
-        self._put(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
+        self.plain(f"{self._prefix(label, self._mesh_bar)} {start}{line}{end}")
 
-    def plain(self, text: str = "") -> None:
-        self._put(text)
+    def plain(self, line: str) -> None:
+        try:
+            if self._left_out:
+                self._lines.put_nowait(f"({self._left_out} lines left out: the terminal was too slow)")
+                self._left_out = 0
+            self._lines.put_nowait(line)
+        except queue.Full:
+            self._left_out += 1
 
     def bold(self, text: str) -> str:
         return f"{_BOLD}{text}{_RESET}" if self._colour else text
@@ -79,15 +85,6 @@ class Output:
         text = f"{label:{self._width}} {bar}"
         colour = self._colours.get(label, "1")
         return f"\033[{colour}m{text}{_RESET}" if self._colour else text
-
-    def _put(self, line: str) -> None:
-        try:
-            if self._left_out:
-                self._lines.put_nowait(f"({self._left_out} lines left out: the terminal was too slow)")
-                self._left_out = 0
-            self._lines.put_nowait(line)
-        except queue.Full:
-            self._left_out += 1
 
     def _write(self) -> None:
         try:

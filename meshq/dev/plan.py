@@ -122,7 +122,8 @@ def make_plan(
 ) -> Plan:
     """`folder` holds the mesh file. Raises BadSettings with every contradiction in the file."""
     sidecar_ports = _sidecar_ports(mesh.apps)
-    faults = _port_faults(mesh.apps, sidecar_ports, control_port)
+    claims = _claims(mesh.apps, sidecar_ports, control_port)
+    faults = _port_faults(mesh.apps, claims)
     faults += [
         SettingFault(name, f"{NOT_HERE}; unset it")
         for name in ("MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE")
@@ -132,7 +133,7 @@ def make_plan(
     faults += _scale_faults(mesh.apps)
     if faults:
         raise BadSettings(faults)
-    taken = {port for _, port in _claims(mesh.apps, sidecar_ports, control_port)}
+    taken = {port for _, port in claims}
     labels = iter(_labels(mesh.apps))
     units: list[PlannedReplica] = []
     for index, app in enumerate(mesh.apps):
@@ -176,16 +177,13 @@ def _sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
 def _labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
     """The label and the name for each replica: `billing`, with its version if the service has several, and with a
     number if that is not enough."""
-    versions: dict[str, set[str]] = defaultdict(set)
-    majors: dict[str, set[int]] = defaultdict(set)
-    for app in apps:
-        versions[app.service].add(str(app.version))
-        majors[app.service].add(app.version.major)
     bases: list[str] = []
     for app in apps:
-        if len(versions[app.service]) == 1:
+        same = [each.version for each in apps if each.service == app.service]
+        versions, majors = set(map(str, same)), {version.major for version in same}
+        if len(versions) == 1:
             base = app.service
-        elif len(majors[app.service]) == len(versions[app.service]):
+        elif len(majors) == len(versions):
             base = f"{app.service}@{app.version.major}"
         else:
             base = f"{app.service}@{app.version}"
@@ -209,7 +207,7 @@ def _claims(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port:
     return claims
 
 
-def _port_faults(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port: int) -> list[SettingFault]:
+def _port_faults(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[SettingFault]:
     faults = [
         SettingFault(
             place(app, index, "port"),
@@ -219,7 +217,7 @@ def _port_faults(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_
         if app.port and app.scale is None and app.replicas > 1
     ]
     holders: dict[int, list[str]] = defaultdict(list)
-    for holder, port in _claims(apps, sidecar_ports, control_port):
+    for holder, port in claims:
         holders[port].append(holder)
     for port, claimed in sorted(holders.items()):
         if port > MAX_PORT:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -27,16 +26,9 @@ ENDED_BY_US = frozenset({0, -signal.SIGTERM, 128 + signal.SIGTERM})
 """Exit codes of a program that obeyed SIGTERM."""
 
 
-class Backoff:
-    def __init__(self) -> None:
-        self._delay = FIRST_DELAY
-
-    def after(self, lived: float) -> float:
-        """`lived`: seconds from the start to the exit. Returns the seconds until the next start."""
-        if lived >= STEADY_SECONDS:
-            self._delay = FIRST_DELAY
-        delay, self._delay = self._delay, min(LONGEST_DELAY, self._delay * 2)
-        return delay
+def next_delay(before: float, lived: float) -> float:
+    """Seconds until the next start. `before`: the last delay, 0 for none; `lived`: seconds from start to exit."""
+    return FIRST_DELAY if not before or lived >= STEADY_SECONDS else min(LONGEST_DELAY, 2 * before)
 
 
 class Restart(Enum):
@@ -56,7 +48,7 @@ class Guard:
     async def start(self) -> None:
         # -I -S: without the environment and without site packages, because guard.py needs only the standard library.
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-I", "-S", str(Path(guard.__file__)), stdin=asyncio.subprocess.PIPE, start_new_session=True
+            sys.executable, "-I", "-S", guard.__file__, stdin=asyncio.subprocess.PIPE, start_new_session=True
         )
 
     def started(self, group: int) -> None:
@@ -128,12 +120,12 @@ class KeptRunning:
     async def _stop(self, number: signal.Signals) -> None:
         self._stopping.set()
         if self.pid is not None:
-            _signal_group(self.pid, number)
+            guard.signal_group(self.pid, number)
         if self._keeping is not None:
             await asyncio.wait([self._keeping])
 
     async def _keep(self) -> None:
-        backoff = Backoff()
+        delay = 0.0
         while not self._stopping.is_set():
             lived = await self._run()
             if self._stopping.is_set():
@@ -142,7 +134,7 @@ class KeptRunning:
                 self.done = True
                 self.say(f"ended {_how(self.exit_code)} after {lived:.1f} s", self.exit_code != 0)
                 return
-            delay = backoff.after(lived)
+            delay = next_delay(delay, lived)
             self.say(f"exited {_how(self.exit_code)} after {lived:.1f} s; starting again in {delay:g} s", True)
             await happens(self._stopping, delay)
 
@@ -168,7 +160,7 @@ class KeptRunning:
         self.pid = process.pid
         self.started.set()
         if self._stopping.is_set():  # it was told to end while it was being started
-            _signal_group(process.pid, signal.SIGKILL)
+            guard.signal_group(process.pid, signal.SIGKILL)
         assert process.stdout is not None
         reading = Tasks()
         read = reading.start(read_lines(process.stdout, self.on_line), "read a program's output")
@@ -178,17 +170,12 @@ class KeptRunning:
             # After SIGTERM a shell may exit before its program, so wait for as long as the program holds the pipe.
             if self._stopping.is_set():
                 await asyncio.wait([read], timeout=GROUP_SECONDS)
-            _signal_group(process.pid, signal.SIGKILL)  # children that are left
+            guard.signal_group(process.pid, signal.SIGKILL)  # children that are left
             self.pid = None
             self.guard.ended(process.pid)
             await asyncio.wait([read], timeout=LEFTOVER_SECONDS)
             await reading.close()
         return self.clock.monotonic() - self._started_at
-
-
-def _signal_group(group: int, number: signal.Signals) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, number)
 
 
 def _how(code: int | None) -> str:

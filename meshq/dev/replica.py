@@ -164,11 +164,11 @@ class Replica:
     def _why_not_ready(self) -> str:
         if self.app.exit_code == 0 and (self.app.done or self.unit.port is None):
             return ""  # it has done its work
-        if self.unit.port is None:
-            if self.app.uptime < SETTLED_SECONDS:
-                return _exits(self.app) or "it was only just started"
-            return self._fault()
-        return _exits(self.app) or self._fault()
+        if self.app.pid is None and self.app.exit_code is not None:
+            return f"it exits with code {self.app.exit_code} (started {self.app.starts} times)"
+        if self.unit.port is None and self.app.uptime < SETTLED_SECONDS:
+            return "it was only just started"
+        return self._fault()
 
     def _fault(self) -> str:
         """The sidecar's own fault, or else the fault that it sees in the app."""
@@ -203,12 +203,6 @@ class Replica:
                 return
             was_away = was_away or is_away
             await asyncio.sleep(WATCH_EVERY)
-
-
-def _exits(app: KeptRunning) -> str:
-    if app.pid is not None or app.exit_code is None:
-        return ""
-    return f"it exits with code {app.exit_code} (started {app.starts} times)"
 
 
 class Replicas:

@@ -2,8 +2,6 @@
 
 import asyncio
 from collections.abc import Sequence
-from functools import reduce
-from operator import add
 from typing import Any
 
 from meshq.core import names, topology
@@ -160,12 +158,10 @@ class Asleep:
     async def run(self) -> None:
         """Returns when the app is ready, however long the servers are unreachable."""
         wanted = queues(self._settings)
-        while True:
-            self.why_not = await self._prepare(wanted)
-            if not self.why_not:
-                self.ready = True
-                return
+        while why_not := await self._prepare(wanted):
+            self.why_not = why_not
             await asyncio.sleep(AGAIN_AFTER)
+        self.ready, self.why_not = True, ""
 
     async def _prepare(self, wanted: Topology) -> str:
         """Returns the reason if it failed."""
@@ -209,4 +205,4 @@ def queues(settings: Settings) -> Topology:
     parts += [topology.log(event.topic) for event in settings.log_events]
     # Only running instances get broadcasts.
     parts += [declarations(each, own, "") for each in settings.subscribe if each.mode is not Mode.BROADCAST]
-    return reduce(add, parts)
+    return sum(parts, Topology())

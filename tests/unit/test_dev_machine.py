@@ -19,7 +19,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.dev import checks, meshfile, state
 from meshq.dev.output import RUNNER, Output, ToOutput, speaker
 from meshq.dev.plan import Plan, make_plan
-from meshq.dev.process import Backoff, Guard, KeptRunning, Restart
+from meshq.dev.process import Guard, KeptRunning, Restart, next_delay
 
 
 def plan(folder: Path, **app: Any) -> Plan:
@@ -148,9 +148,8 @@ def test_what_a_killed_run_left_is_not_taken_for_one(tmp_path: Path) -> None:
 
 
 def test_backoff_doubles_to_a_bound_and_forgets_after_a_steady_life() -> None:
-    backoff = Backoff()
-    assert [backoff.after(0.1) for _ in range(7)] == [0.5, 1, 2, 4, 8, 10, 10]
-    assert [backoff.after(30.0), backoff.after(1.0)] == [0.5, 1]
+    assert [next_delay(before, 0.1) for before in (0, 0.5, 1, 2, 4, 8, 10)] == [0.5, 1, 2, 4, 8, 10, 10]
+    assert next_delay(10, 30.0) == 0.5
 
 
 def written(*, colour: bool) -> str:
