@@ -22,8 +22,6 @@ from meshq.core.http import READS, HttpRequest, header
 from meshq.core.names import bare_host
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 
-FOR_ALL = ("/", "/openapi.json")
-"""These paths reveal nothing about the mesh; nor do the dashboard's files."""
 _USED = (PATH_PREFIX, PUBLISH_PREFIX, b"/v1/dead", b"/v1/trace/", b"/v1/tap")
 _CHANGED = (
     b"/v1/dead/",
@@ -53,7 +51,8 @@ def need(request: HttpRequest) -> Need:
     path = target.decode("latin-1").partition("?")[0]
     if not reading and registration.named(path):
         return Need.SERVICE
-    return Need.NOTHING if path in FOR_ALL or path.startswith(dashboard.PREFIX) else Need.READER
+    # These reveal nothing about the mesh.
+    return Need.NOTHING if path == "/openapi.json" or dashboard.is_page(path) else Need.READER
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,14 +74,12 @@ class Access:
             raise refuse(Code.DENIED, "a page of another website may only read from the control API")
         if wanted in (Need.OPERATOR, Need.MEANT):
             self._check_operator(request, wanted)
-        elif (
-            wanted is Need.READER and self.read_token and not self._shows(request, self.read_token, self.operator_token)
-        ):
+        elif wanted is Need.READER and self.read_token and not _shows(request, self.read_token, self.operator_token):
             raise refuse(Code.DENIED, "send a token in Meshq-Token: MESHQ_API_READ_TOKEN, or the operators'")
 
     def is_operator(self, request: HttpRequest) -> bool:
         """True for every request if no operators' token is set."""
-        return not self.operator_token or self._shows(request, self.operator_token)
+        return not self.operator_token or _shows(request, self.operator_token)
 
     def _check_host(self, request: HttpRequest) -> None:
         """As on a sidecar's port: the Host must name this machine, and pages of other origins are refused."""
@@ -111,7 +108,7 @@ class Access:
 
     def _check_operator(self, request: HttpRequest, wanted: Need) -> None:
         if self.operator_token:
-            if not self._shows(request, self.operator_token):
+            if not _shows(request, self.operator_token):
                 raise refuse(Code.DENIED, "send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
         elif self.beyond_loopback:
             raise refuse(
@@ -122,10 +119,10 @@ class Access:
         elif wanted is Need.MEANT and not _is_meant(request):
             raise refuse(Code.DENIED, "a request that changes something needs the header Meshq-Api: 1")
 
-    @staticmethod
-    def _shows(request: HttpRequest, *tokens: str) -> bool:
-        given = header(request.headers, b"meshq-token") or b""
-        return any(hmac.compare_digest(given, token.encode()) for token in tokens if token)
+
+def _shows(request: HttpRequest, *tokens: str) -> bool:
+    given = header(request.headers, b"meshq-token") or b""
+    return any(hmac.compare_digest(given, token.encode()) for token in tokens if token)
 
 
 def _is_meant(request: HttpRequest) -> bool:

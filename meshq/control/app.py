@@ -150,7 +150,7 @@ async def run(given: ControlSettings, listen: str, port: int, hosts: Sequence[st
         logger.warning(
             "the control API listens on other addresses than loopback and has no MESHQ_API_TOKEN, so it refuses every change"
         )
-    if not tokens.configured:
+    if not tokens.secrets:
         logger.info("MESHQ_CONTROL_SECRET is not set, so containers without a sidecar cannot register")
     await stop.wait()
     logger.info("stopping")

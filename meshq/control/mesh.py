@@ -35,7 +35,7 @@ from meshq.messaging.sender import Sender
 from meshq.messaging.waking import Waking
 from meshq.ports import Broker, Clock, Metrics, Publication, QueueStats, Registry, Spans
 from meshq.scaling.on_demand import OnDemand
-from meshq.tasks import Tasks, settle
+from meshq.tasks import Tasks, nothing, settle
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ class ControlledMesh:
         self.taps = Taps(ask, self.pictures, clock)
         if broker is not None:
             instance = names.instance_id(socket.gethostname(), secrets.token_hex(3))
-            wake = (lambda topic: None) if registry is None else Waking(registry, clock, self._tasks).wake
+            wake = nothing if registry is None else Waking(registry, clock, self._tasks).wake
             sender = Sender(SERVICE, instance, broker, self.pictures, clock, metrics, journal=journal)
             handover = Handover(broker, clock, sender.denials)
             # The control API has no store, so its callers learn whether a call was accepted, but not its answer.

@@ -44,12 +44,7 @@ VERSION: Schema = {
     "pattern": rf"^{_NUMBER}\.{_NUMBER}\.{_NUMBER}(-[a-z][a-z0-9]{{0,20}})?$",
     "examples": ["2.3.1"],
 }
-ADDRESS: Schema = {
-    "type": "string",
-    "pattern": f"^{_NAME}(@{_NUMBER})?$",
-    "not": {"enum": sorted(names.RESERVED)},
-    "examples": ["orders@2"],
-}
+ADDRESS: Schema = {**SERVICE, "pattern": f"^{_NAME}(@{_NUMBER})?$", "examples": ["orders@2"]}
 EVENT: Schema = {"type": "string", "pattern": rf"^(?=.*\.){_EVENT}(@{_NUMBER})?$", "maxLength": names.MAX_EVENT}
 """Requires a dot, to tell an event from a service."""
 FLAG: Schema = {"type": "string", "enum": ["true", "false"]}

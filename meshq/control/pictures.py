@@ -105,11 +105,8 @@ class CurrentPicture:
 
     async def now(self) -> Snapshot:
         """The present state, or the registry's last answer, marked as stale. Raises Unreachable."""
-        try:
-            with asking():
-                await self._take(None)
-        except Unreachable as fault:
-            self._mark_stale(fault)
+        with self._else_stale(), asking():
+            await self._take(None)
         return self.picture
 
     async def complete(self) -> Snapshot:
@@ -134,10 +131,8 @@ class CurrentPicture:
     async def after(self, index: int, seconds: float) -> Snapshot:
         """The first state that has another revision than `index`, or the present one after `seconds`. It is marked
         stale if the registry does not answer. One task asks the registry for all waiting clients."""
-        try:
+        with self._else_stale():
             await self.current()
-        except Unreachable as fault:
-            self._mark_stale(fault)
         if self.picture.revision != index:
             return self.picture
         if self._waiting >= MAX_WAITING:
@@ -181,8 +176,12 @@ class CurrentPicture:
             self._changed.set()
             self._changed = asyncio.Event()
 
-    def _mark_stale(self, fault: Unreachable) -> None:
-        """Raises `fault` if there is no picture at all."""
-        if self.picture is EMPTY:
-            raise fault
-        self.picture = replace(self.picture, stale=True)
+    @contextmanager
+    def _else_stale(self) -> Iterator[None]:
+        """Marks the picture as stale instead of raising Unreachable, unless there is no picture at all."""
+        try:
+            yield
+        except Unreachable:
+            if self.picture is EMPTY:
+                raise
+            self.picture = replace(self.picture, stale=True)

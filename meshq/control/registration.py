@@ -10,6 +10,7 @@ the operators' commands to the instance, which reports in `state` that it obeys.
 """
 
 import re
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import unquote
@@ -65,11 +66,9 @@ async def deregister(pictures: CurrentPicture, service: str, ident: str) -> None
         if known is None:
             break
         _check_no_sidecar(known)
-        try:
+        with suppress(Fenced):  # it was registered again after the picture was taken
             await pictures.registry.deregister(service, ident, known.generation)
-        except Fenced:  # it was registered again after the picture was taken
-            continue
-        return
+            return
     raise NotThere(f"{service} has no instance {ident[:80]!r}")
 
 
@@ -144,7 +143,7 @@ async def answer(pictures: CurrentPicture, tokens: Tokens, request: HttpRequest,
 
 
 def _check_token(tokens: Tokens, service: str, request: HttpRequest) -> None:
-    if not tokens.configured:
+    if not tokens.secrets:
         raise refuse(
             Code.DENIED,
             "this control API accepts no registrations, because MESHQ_CONTROL_SECRET is not set",

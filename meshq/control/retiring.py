@@ -18,7 +18,6 @@ from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, problem
 from meshq.core.instances import ServiceRecord, Snapshot, State
 from meshq.core.policy import Policy
-from meshq.core.selectors import Address
 from meshq.core.self_requests import read_duration_ms
 from meshq.core.topology import Queue, Topology, read_name, subscription_of
 from meshq.core.units import counted
@@ -220,12 +219,6 @@ class Retiring:
         return broker
 
 
-def version_of(address: Address) -> ServiceMajor:
-    if address.selector is None or address.selector.major is None:
-        raise refuse(Code.BAD_ADDRESS, f"{address} is not one major version: give one, as in {address.service}@1")
-    return ServiceMajor(address.service, address.selector.major)
-
-
 def _now_ms(picture: Snapshot, clock: Clock) -> int:
     """Now by the registry's clock, which also dates the callers: a ready instance was last seen only seconds ago. This
     machine's clock may be wrong."""
@@ -250,8 +243,12 @@ def _unknown(version: ServiceMajor, service: ServiceRecord | None) -> Exception:
     return refuse(Code.NO_SUCH_VERSION, f"{version.service} has no v{version.major}; it has {there}")
 
 
-async def answer(retiring: Retiring, request: HttpRequest, address: str, quiet_for: str | None) -> HttpResponse:
-    version = version_of(address_of(address))
+async def answer(retiring: Retiring, request: HttpRequest, below: str, quiet_for: str | None) -> HttpResponse:
+    """`below` is the path after `/v1/retire/`."""
+    address = address_of(below)
+    if address.selector is None or address.selector.major is None:
+        raise refuse(Code.BAD_ADDRESS, f"{address} is not one major version: give one, as in {address.service}@1")
+    version = ServiceMajor(address.service, address.selector.major)
     if request.method in READS:
         return as_json(_body(await retiring.look(version, _quiet_ms(quiet_for))))
     if request.method != b"POST":

@@ -60,8 +60,11 @@ async def ask_all(
     return found
 
 
-def has_fields(record: Mapping[str, Any], fields: Mapping[str, tuple[type, ...]]) -> bool:
-    return all(name in record and _is_of(record[name], types) for name, types in fields.items())
+def has_fields(record: Any, fields: Mapping[str, tuple[type, ...]]) -> bool:
+    """Whether `record` is a JSON object whose `fields` have one of their types."""
+    return isinstance(record, dict) and all(
+        name in record and _is_of(record[name], types) for name, types in fields.items()
+    )
 
 
 def _is_of(value: Any, types: tuple[type, ...]) -> bool:

@@ -67,20 +67,20 @@ class Taps:
         asked = there[:MOST_ASKED]
         await self._permit({instance.service for instance in asked})
         answers = await ask_all(self._ask, asked, f"/tap?{urlencode(query)}", self._token_field)
-        messages, left_out = [], 0
+        messages, left_out, silent = [], 0, []
         for instance in asked:
             found = answers.get(name_of(instance), {})
             if _is_answer(found):
                 messages += _told_by(instance, found["messages"])
                 left_out += found["leftOut"]
             else:
-                answers.pop(name_of(instance), None)
+                silent.append(name_of(instance))
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
         return {
             "messages": [{**message, "at": timestamp(message["at"])} for message in messages],
             "leftOut": left_out,
-            "instances": len(answers),
-            "silent": sorted(name_of(instance) for instance in asked if name_of(instance) not in answers),
+            "instances": len(asked) - len(silent),
+            "silent": sorted(silent),
             "notAsked": len(there) - len(asked),
         }
 
@@ -101,15 +101,7 @@ class Taps:
 
 
 def _is_answer(found: Any) -> bool:
-    return (
-        isinstance(found, dict)
-        and has_fields(found, {"messages": (list,), "leftOut": (int,)})
-        and len(found["messages"]) <= MOST
-    )
-
-
-def _is_message(found: Any) -> bool:
-    return isinstance(found, dict) and has_fields(found, _FIELDS) and _is_payload(found["payload"])
+    return has_fields(found, {"messages": (list,), "leftOut": (int,)}) and len(found["messages"]) <= MOST
 
 
 def _is_payload(found: Any) -> bool:
@@ -128,5 +120,6 @@ def _is_part(found: Mapping[str, Any]) -> bool:
 def _told_by(instance: Instance, messages: Sequence[Any]) -> list[dict[str, Any]]:
     return [
         {**{name: each[name] for name in _FIELDS}, "from": each["from"] or instance.service, "by": name_of(instance)}
-        for each in filter(_is_message, messages)
+        for each in messages
+        if has_fields(each, _FIELDS) and _is_payload(each["payload"])
     ]

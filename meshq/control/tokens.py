@@ -6,7 +6,7 @@ replica with the secret accepts it. A token is valid for as long as the secret.
 
 import hmac
 from collections.abc import Sequence
-from hashlib import sha256
+from dataclasses import dataclass
 
 MIN_SECRET = 16
 """Characters. An attacker with one token can guess secrets offline."""
@@ -20,27 +20,23 @@ def parse_secrets(text: str) -> tuple[str, ...]:
     return secrets
 
 
+@dataclass(frozen=True, slots=True, repr=False)  # it has secrets
 class Tokens:
     """The first of `secrets` makes tokens; tokens of all secrets are accepted. Without a secret no container can
     register."""
 
-    def __init__(self, mesh: str, secrets: Sequence[str]) -> None:
-        self._mesh = mesh
-        self._secrets = tuple(secrets)
-
-    @property
-    def configured(self) -> bool:
-        return bool(self._secrets)
+    mesh: str
+    secrets: Sequence[str]
 
     def make(self, service: str) -> str:
         """64 hexadecimal digits. There must be a secret."""
-        return _token(self._secrets[0], self._mesh, service)
+        return _token(self.secrets[0], self.mesh, service)
 
     def is_good(self, service: str, given: bytes) -> bool:
         # Compares with every secret, so that the timing reveals nothing.
-        matches = [hmac.compare_digest(_token(s, self._mesh, service).encode(), given) for s in self._secrets]
+        matches = [hmac.compare_digest(_token(s, self.mesh, service).encode(), given) for s in self.secrets]
         return any(matches)
 
 
 def _token(secret: str, mesh: str, service: str) -> str:
-    return hmac.new(secret.encode(), f"meshq registration\0{mesh}\0{service}".encode(), sha256).hexdigest()
+    return hmac.new(secret.encode(), f"meshq registration\0{mesh}\0{service}".encode(), "sha256").hexdigest()

@@ -131,12 +131,12 @@ def _pause(member: Instance) -> dict[str, Any] | None:
 
 def pause(held: Pause) -> dict[str, Any]:
     """`until` None: until resumed."""
-    return {"reason": held.reason, "until": timestamp(held.until_ms or 0)}
+    return {"reason": held.reason, "until": timestamp(held.until_ms)}
 
 
-def timestamp(unix_ms: int) -> str | None:
-    """RFC 3339 with milliseconds, in UTC. None for 0 and for times beyond the calendar."""
-    if not 0 < unix_ms < LAST_MS:
+def timestamp(unix_ms: int | None) -> str | None:
+    """RFC 3339 with milliseconds, in UTC. None for no time, for 0 and for times beyond the calendar."""
+    if unix_ms is None or not 0 < unix_ms < LAST_MS:
         return None
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 

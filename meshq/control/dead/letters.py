@@ -197,25 +197,24 @@ class DeadLetters:
         return refuse(Code.UNKNOWN_SERVICE, f"there are no dead letters of {topic}; topics known: {known}")
 
     async def _all(self) -> list[str]:
-        queues = {figures.queue for figures in await self._listed() if _is_dead(figures.queue)}
-        try:
-            services = (await self._picture()).services.values()
-        except Unreachable:
-            return sorted(queues)
-        queues |= {
-            topology.dead_queue(names.topic(service.name, major)) for service in services for major in service.majors
+        listed = {
+            each.queue for each in await self._listed() if (name := read_name(each.queue)) and name.kind == "dead"
         }
-        return sorted(queues)
+        services = (await self._picture_or_empty()).services.values()
+        topics = [names.topic(service.name, major) for service in services for major in service.majors]
+        return sorted(listed.union(map(topology.dead_queue, topics)))
 
     async def _route(self, to: Address) -> Route:
-        try:
-            picture = await self._picture()
-        except Unreachable:
-            picture = EMPTY  # an address with a major version needs no picture
-        found = route(to, picture)
+        found = route(to, await self._picture_or_empty())  # an address with a major version needs no picture
         if isinstance(found, Problem):
             raise Refused(found)
         return found
+
+    async def _picture_or_empty(self) -> Snapshot:
+        try:
+            return await self._picture()
+        except Unreachable:
+            return EMPTY
 
     @asynccontextmanager
     async def _in_turn(self, seconds: float) -> AsyncIterator[None]:
@@ -254,8 +253,3 @@ def _drop(delivery: Delivery, dry_run: bool) -> dict[str, Any]:
             return outcome(letter, "kept", "the connection to the broker was lost")
         delivery.ack()
     return outcome(letter, "dropped")
-
-
-def _is_dead(queue: str) -> bool:
-    name = read_name(queue)
-    return name is not None and name.kind == "dead"

@@ -21,13 +21,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-from meshq.control.dead.views import read_delivery, row, when
+from meshq.control.dead.views import read_delivery, row
 from meshq.core import topology
 from meshq.core.dead import LOOP, MAX_REPLAYS, UNDECODABLE, Letter
 from meshq.core.errors import Problem
 from meshq.core.message import Fault, Request, Response, encode_fault, encode_request, encode_response
 from meshq.core.routing import Route
 from meshq.core.topology import partition, read_name, results_service
+from meshq.core.views import timestamp
 from meshq.messaging.handover import Fate, Told
 from meshq.ports import Broker, Clock, Delivery, Publication, QueueStats
 from meshq.tasks import settle
@@ -123,7 +124,7 @@ def _fresh(request: Request, to: Route | None, now_ms: int, sender: str) -> Requ
 def _note(before: Request, after: Request) -> str:
     if before.deadline_ms is None or after.deadline_ms is not None:
         return ""
-    return f"its deadline, {when(before.deadline_ms)}, had passed and was removed"
+    return f"its deadline, {timestamp(before.deadline_ms)}, had passed and was removed"
 
 
 def _reply_to(letter: Letter, request: Request) -> str:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.dead import LOST_TOPIC, Letter, read
 from meshq.core.http import header
-from meshq.core.message import DecodeError, Fault, Message, Request
+from meshq.core.message import DecodeError, Fault, Request
 from meshq.core.topology import delayed_event_topic
 from meshq.core.units import parse_duration_ms
 from meshq.core.views import timestamp
@@ -118,7 +118,7 @@ def row(letter: Letter) -> dict[str, Any]:
     return {
         "id": letter.id,
         "topic": letter.topic,
-        "at": when(letter.at_ms),
+        "at": timestamp(letter.at_ms),
         "reason": letter.reason,
         "status": letter.status,
         "attempts": letter.attempts,
@@ -153,16 +153,12 @@ def _of_request(request: Request) -> dict[str, Any]:
         "key": request.key or None,
         "claimedCaller": request.caller or None,
         "selector": request.selector or None,
-        "acceptedAt": when(request.accepted_ms),
-        "deadline": when(request.deadline_ms),
+        "acceptedAt": timestamp(request.accepted_ms),
+        "deadline": timestamp(request.deadline_ms),
         "replays": request.replays,
         "idempotencyKey": _text_or_none(header(request.headers, b"idempotency-key") or b""),
         "headers": [[name.decode("latin-1"), value.decode("latin-1")] for name, value in request.headers],
     }
-
-
-def when(unix_ms: int | None) -> str | None:
-    return timestamp(unix_ms or 0)
 
 
 def _path(letter: Letter) -> str | None:
@@ -176,10 +172,9 @@ def _path(letter: Letter) -> str | None:
 
 def _payload(letter: Letter) -> bytes:
     """The sender's own bytes, if they can be told apart from the mesh's."""
-    return _content(letter.records[0]) if len(letter.records) == 1 else letter.body
-
-
-def _content(record: Message) -> bytes:
+    if len(letter.records) != 1:
+        return letter.body
+    (record,) = letter.records
     return record.detail.encode() if isinstance(record, Fault) else record.body or b""
 
 
