@@ -11,7 +11,7 @@ file found in a folder above, may belong to somebody else.
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import quote, urlencode, urlsplit
@@ -91,11 +91,8 @@ def _direct(environment: Mapping[str, str]) -> reach.Reach:
 @contextmanager
 def reached(control: str | None, choose: Callable[[str | None], reach.Reach] = choose) -> Iterator[reach.Reach]:
     try:
-        way = choose(control)
-        try:
+        with closing(choose(control)) as way:
             yield way
-        finally:
-            way.close()
     except reach.MeshAway as away:
         leave(UNREACHABLE, str(away))
     except reach.RequestFailed as failed:
@@ -155,12 +152,10 @@ def major_of(row: dict[str, Any]) -> str:
     return str(row["topic"]).rpartition(".v")[2]
 
 
-@contextmanager
-def signals_reached(signals: str | None, control: str | None) -> Iterator[reach.Reach]:
+def signals_reached(signals: str | None, control: str | None) -> AbstractContextManager[reach.Reach]:
     """Connects to `meshq signals` if its URL is given, otherwise to the mesh."""
     url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))
-    with reached(url, _server) if url else reached(control) as way:
-        yield way
+    return reached(url, _server) if url else reached(control)
 
 
 def _server(url: str | None) -> reach.Reach:

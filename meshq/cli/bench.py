@@ -45,7 +45,7 @@ def bench(
     You see the rate, the latency and the failures. The service's app gets every call. With --rate the latency counts from the
     moment at which a call was due. Exits with 1 if no call succeeded.
     """
-    asked = request_of(path, method, data, headers or [])
+    asked = request_of(path, method, data, headers)
     target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + asked.target
     seconds = parse_duration_ms(duration) / 1000
     with reached(sidecar or control or os.environ.get("MESHQ_URL"), _way) as way:

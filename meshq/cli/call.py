@@ -9,9 +9,9 @@ import typer
 from meshq.cli import tables
 from meshq.cli.asking import reached
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import Data, Fields, body_of, checked, duration_option, headers_of
+from meshq.cli.given import Data, Fields, checked, duration_option, headers_and_body
 from meshq.cli.show import ControlUrl, Format, format_option, write
-from meshq.core.http import Headers, HttpRequest, HttpResponse, are_names, error_code, header
+from meshq.core.http import HttpRequest, HttpResponse, are_names, error_code, header
 from meshq.core.names import parse_event
 from meshq.core.selectors import parse_address
 from meshq.core.units import parse_duration_ms
@@ -64,7 +64,7 @@ def call(
 
     Exits with 0 for a status below 400, else with 1.
     """
-    request = request_of(path, method, data, headers or [])
+    request = request_of(path, method, data, headers)
     if durable:
         request.headers.append((b"Prefer", b"respond-async"))
     elif output is not None:
@@ -78,15 +78,14 @@ def call(
     _show_answer(response, include, output)
 
 
-def request_of(path: str, method: str | None, data: str | None, given: list[str]) -> HttpRequest:
+def request_of(path: str, method: str | None, data: str | None, given: list[str] | None) -> HttpRequest:
     target = path if path.startswith("/") else f"/{path}"
     if not target.isascii() or any(character <= " " for character in target):
         raise typer.BadParameter(f"{path!r} has characters that must be percent-encoded", param_hint="PATH")
     verb = (method or ("GET" if data is None else "POST")).encode("ascii", "replace")
     if not are_names([verb]):  # a method is a token too
         raise typer.BadParameter(f"{method!r} is not a method", param_hint="-X")
-    body = None if data is None else body_of(data)
-    headers = _with_content_type(headers_of(given), body, b"application/x-www-form-urlencoded")
+    headers, body = headers_and_body(given, data, b"application/x-www-form-urlencoded")
     return HttpRequest(verb, target.encode(), headers, body)
 
 
@@ -126,8 +125,7 @@ def publish(
     application/cloudevents-batch+json') the outcome of each event is printed, and the exit code is 1 if some were
     refused.
     """
-    body = None if data is None else body_of(data)
-    fields = _with_content_type(headers_of(headers or []), body, b"text/plain")
+    fields, body = headers_and_body(headers, data, b"text/plain")
     with reached(control) as way:
         response = way.publish(HttpRequest(b"POST", f"/v1/publish/{parse_event(event)}".encode(), fields, body))
     _show_published(response, output)
@@ -153,21 +151,6 @@ def _show_published(response: HttpResponse, output: Format | None) -> None:
         leave(FAILED, f"{refused} of {len(fates or ())} events were refused")
     if header(response.headers, b"meshq-subscribers") == b"0":
         typer.echo("meshq: nobody subscribes to it", err=True)
-
-
-def _with_content_type(headers: Headers, body: bytes | None, otherwise: bytes) -> Headers:
-    """Add a Content-Type if there is none: JSON if the body is JSON, else `otherwise`."""
-    if body is None or header(headers, b"content-type") is not None:
-        return headers
-    return [*headers, (b"Content-Type", b"application/json" if _is_json(body) else otherwise)]
-
-
-def _is_json(body: bytes) -> bool:
-    try:
-        json.loads(body)
-    except ValueError:
-        return False
-    return True
 
 
 def _leave_refused(response: HttpResponse) -> NoReturn:

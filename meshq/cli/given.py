@@ -4,13 +4,14 @@ import ipaddress
 import json
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import date
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from meshq.core.http import Headers, are_names, controls
+from meshq.core.http import Headers, are_names, controls, header
 from meshq.core.units import parse_duration_ms
 
 Data = Annotated[
@@ -73,9 +74,18 @@ def _check_address(text: str) -> None:
         raise ValueError(f"{text!r} is not an address such as 127.0.0.1, 0.0.0.0 or ::") from None
 
 
-def headers_of(texts: list[str]) -> Headers:
-    """Each text is `Name: value`."""
-    return [_header(text) for text in texts]
+def headers_and_body(fields: list[str] | None, data: str | None, content_type: bytes) -> tuple[Headers, bytes | None]:
+    """From -H and -d. Unless -H says otherwise, a body is application/json if it is JSON, else of `content_type`."""
+    headers = [_header(text) for text in fields or ()]
+    if data is None:
+        return headers, None
+    body = read_file(data[1:], "-d") if data.startswith("@") else data.encode()
+    if header(headers, b"content-type") is None:
+        with suppress(ValueError):
+            json.loads(body)
+            content_type = b"application/json"
+        headers.append((b"Content-Type", content_type))
+    return headers, body
 
 
 def _header(text: str) -> tuple[bytes, bytes]:
@@ -83,11 +93,6 @@ def _header(text: str) -> tuple[bytes, bytes]:
     if not colon or not are_names([name.strip().encode()]) or controls(value.strip().encode()):
         raise typer.BadParameter(f"{text!r} is not a header such as 'Accept: text/plain'", param_hint="-H")
     return name.strip().encode(), value.strip().encode()
-
-
-def body_of(data: str) -> bytes:
-    """`data` is text, @FILE, or @- for standard input."""
-    return read_file(data[1:], "-d") if data.startswith("@") else data.encode()
 
 
 def read_file(file: str, hint: str) -> bytes:

@@ -5,7 +5,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote, urlsplit
 
@@ -65,11 +65,9 @@ def checked(response: HttpResponse, what: str) -> HttpResponse:
     if 200 <= response.status < 300:
         return response
     said = str(body.get("detail", response.status)) if isinstance(body, dict) else str(response.status)
-    raise (
-        MeshAway(f"{what}: {said}" if what else said)
-        if response.status == 503
-        else RequestFailed(said, response.status, body)
-    )
+    if response.status == 503:
+        raise MeshAway(f"{what}: {said}" if what else said)
+    raise RequestFailed(said, response.status, body)
 
 
 class ControlApi:
@@ -139,8 +137,7 @@ class ControlApi:
         url = self.url
         kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
         try:
-            connection = kind(url.hostname or "", url.port, timeout=timeout)
-            try:
+            with closing(kind(url.hostname or "", url.port, timeout=timeout)) as connection:
                 target = url.path.rstrip("/").encode() + request.target
                 connection.putrequest(request.method.decode(), target.decode("latin-1"), skip_accept_encoding=True)
                 for name, value in self.with_token(request.headers):
@@ -149,8 +146,6 @@ class ControlApi:
                     connection.putheader("Content-Length", str(len(request.body)))
                 connection.endheaders(request.body)
                 yield connection.getresponse()
-            finally:
-                connection.close()
         except (OSError, http.client.HTTPException, ValueError) as error:
             said = "it does not answer" if isinstance(error, TimeoutError) else str(error)
             raise MeshAway(f"{self._what} cannot be reached ({said}): is it running?") from error

@@ -26,6 +26,7 @@ from meshq.cli.top.views import INSTANCES, PROBLEMS, QUEUES, SERVICES, TOPICS, V
 from meshq.core.dead import LOST_TOPIC
 from meshq.core.http import HttpRequest
 from meshq.core.topology import LOST
+from meshq.core.units import counted
 
 ORDER_SECONDS = 120.0
 
@@ -182,9 +183,7 @@ class Top(App[None]):
             head.append(f"old figures: {clean(self._overview.away)}", "red")
         elif problems:
             bad = any(problem["severity"] == "bad" for problem in problems.values())
-            head.append(
-                f"{len(problems)} problem{'s' if len(problems) > 1 else ''} (4 shows them)", "red" if bad else "yellow"
-            )
+            head.append(f"{counted(len(problems), 'problem')} (4 shows them)", "red" if bad else "yellow")
         else:
             head.append("nothing is wrong" if mesh else "asking the control API")
         head.append("\n")
@@ -193,7 +192,7 @@ class Top(App[None]):
             head.append("  ")
         only = f" of {self._chosen.only}" if self._chosen.only else ""
         filtered = f" with {self._chosen.filter!r}" if self._chosen.filter else ""
-        head.append(f"{many:,} row{'' if many == 1 else 's'}{only}{filtered}", "dim")
+        head.append(f"{counted(many, 'row')}{only}{filtered}", "dim")
         return head
 
     def _detail(self) -> Text:
