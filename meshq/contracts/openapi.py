@@ -56,7 +56,7 @@ class _Pair:
         yield from self._body()
         yield from self._responses()
 
-    def _schemas(self, place: str, way: Direction, before: Node, after: Node) -> list[ContractChange]:
+    def _schemas(self, place: str, way: Direction, before: Node, after: Node) -> Iterator[ContractChange]:
         return differences(place, way, self._old, before.get("schema", True), self._new, after.get("schema", True))
 
     def _parameters(self) -> Iterator[ContractChange]:

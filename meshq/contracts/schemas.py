@@ -305,7 +305,7 @@ _Key = tuple[int, int]
 
 def differences(
     place: str, way: Direction, old: ContractReader, old_schema: Any, new: ContractReader, new_schema: Any
-) -> list[ContractChange]:
+) -> Iterator[ContractChange]:
     """The changes from the old schema to the new one, in document order. Raises BadDocument."""
     if way is Direction.REQUEST:
         return _Comparison(way, old, new).told(place, old_schema, new_schema)
@@ -320,8 +320,7 @@ class _Comparison:
         self._refuted: set[_Key] = set()
         self._proved: set[_Key] = set()
 
-    def told(self, place: str, writer: Any, reader: Any) -> list[ContractChange]:
-        findings: dict[ContractChange, None] = {}
+    def told(self, place: str, writer: Any, reader: Any) -> Iterator[ContractChange]:
         seen: set[_Key] = set()
         left = deque([Inner(place, writer, reader)])
         while left:
@@ -334,8 +333,7 @@ class _Comparison:
                     if isinstance(each, Inner):
                         left.append(each)
                     else:
-                        findings[each] = None
-        return list(findings)
+                        yield each
 
     def _tell(self, pair: Inner) -> Iterator[ContractChange | Inner]:
         """The differences, and the inner pairs to compare next."""

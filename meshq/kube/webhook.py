@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PORT = 9443
 PATH = b"/inject"
 NAME = "meshq-webhook"
 """The name of the webhook's Service, Secret and MutatingWebhookConfiguration."""

@@ -29,9 +29,6 @@ EXIT_BAD_SETTINGS = 64
 def with_instance(settings: Settings) -> Settings:
     """The settings with a workload and an instance id. By default both come from the host name; the id also gets six
     random characters."""
-    workload = settings.workload or names.workload_of(settings.instance or socket.gethostname())
-    settings = replace(settings, workload=workload)
-    if settings.instance:
-        return settings
-    random = b32encode(secrets.token_bytes(5)).decode()
-    return replace(settings, instance=names.instance_id(socket.gethostname(), random))
+    host, random = socket.gethostname(), b32encode(secrets.token_bytes(5)).decode()
+    workload = settings.workload or names.workload_of(settings.instance or host)
+    return replace(settings, workload=workload, instance=settings.instance or names.instance_id(host, random))

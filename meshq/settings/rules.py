@@ -240,25 +240,23 @@ _SERVICE_LINK = re.compile(r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(T
 settings: `meshq` gives MESHQ_PORT, `meshq-app` gives MESHQ_APP_PORT. Their values are addresses."""
 
 
-OTHERS = frozenset(
-    (
-        "MESHQ_CONFIG",
-        "MESHQ_URL",
-        "MESHQ_TOKEN",
-        "MESHQ_HEALTH_TIMEOUT",
-        "MESHQ_CONTROL_URL",
-        "MESHQ_SIGNALS_URL",
-        "MESHQ_API_READ_TOKEN",
-        "MESHQ_CONTROL_SECRET",
-        "MESHQ_MANAGEMENT_URL",
-        "MESHQ_PROMETHEUS_URLS",
-        "MESHQ_SIGNALS_DIRECT",
-        "MESHQ_SIGNALS_CERT",
-        "MESHQ_SIGNALS_KEY",
-        "MESHQ_SIGNALS_CLIENT_CA",
-        "MESHQ_SIGNALS_SERVICE",
-    )
-)
+OTHERS = {
+    "MESHQ_CONFIG",
+    "MESHQ_URL",
+    "MESHQ_TOKEN",
+    "MESHQ_HEALTH_TIMEOUT",
+    "MESHQ_CONTROL_URL",
+    "MESHQ_SIGNALS_URL",
+    "MESHQ_API_READ_TOKEN",
+    "MESHQ_CONTROL_SECRET",
+    "MESHQ_MANAGEMENT_URL",
+    "MESHQ_PROMETHEUS_URLS",
+    "MESHQ_SIGNALS_DIRECT",
+    "MESHQ_SIGNALS_CERT",
+    "MESHQ_SIGNALS_KEY",
+    "MESHQ_SIGNALS_CLIENT_CA",
+    "MESHQ_SIGNALS_SERVICE",
+}
 """Variables that other programs of meshq read."""
 
 

@@ -83,7 +83,8 @@ class Document:
         key = str(location[-1]) if location else ""
         message, kind = error["msg"].removeprefix("Value error, "), error["type"]
         if kind == "extra_forbidden":
-            message = f"no such key{did_you_mean(key, _known(_model_at(model, inside[:-1])))}"
+            known = [field.alias or name for name, field in _model_at(model, inside[:-1]).model_fields.items()]
+            message = f"no such key{did_you_mean(key, known)}"
         elif kind == "string_pattern_mismatch":
             message = shapes.get(key, message)
         elif kind in ("greater_than_equal", "less_than_equal"):
@@ -160,10 +161,6 @@ def did_you_mean(key: str, known: list[str]) -> str:
     by_lower = {name.lower(): name for name in known}
     close = get_close_matches(key.lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.7)
     return f"; did you mean {by_lower[close[0]]}?" if close else f"; choose from {', '.join(known)}"
-
-
-def _known(model: type[BaseModel]) -> list[str]:
-    return [field.alias or name for name, field in model.model_fields.items()]
 
 
 def _model_at(model: type[BaseModel], inside: Location) -> type[BaseModel]:
