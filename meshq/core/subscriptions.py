@@ -5,9 +5,11 @@ changes neither. For an exchange it binds a queue of its own. For a queue it kee
 that other consumers never see a message that meshq wrote."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from meshq.core import topology
 from meshq.core.cloudevents import percent_encoded
@@ -183,3 +185,25 @@ def _written(name: str, value: str) -> tuple[bytes, ...]:
     all."""
     plain = value.encode()
     return (plain, percent_encoded(value).encode()) if name.startswith("ce-") else (plain,)
+
+
+Offset = int | datetime | Literal["first", "next"]
+"""Where a reader begins in a log. A number stands for that record, or for the next one if it was deleted. A time
+stands for the first record that was written then or later. "next" means new records only."""
+
+
+def read_offset(given: int | str | None) -> Offset:
+    """See ports.Broker.subscribe. Raises ValueError."""
+    if given is None or given == "next":
+        return "next"
+    if given == "first":
+        return "first"
+    if isinstance(given, str):
+        with suppress(ValueError):
+            moment = datetime.fromisoformat(given)
+            return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    elif given >= 0:
+        return given
+    raise ValueError(
+        f"offset {given!r} is neither the number of a message nor first, next or a time such as 2026-11-01T00:00:00Z"
+    )

@@ -7,9 +7,9 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import MEMORY_LOG_BYTES
-from meshq.adapters.embedded.delivery import read_offset
 from meshq.adapters.embedded.log import READ_AT_ONCE
 from meshq.core import topology
+from meshq.core.subscriptions import read_offset
 from meshq.core.topology import EVENTS, Binding, Queue, Topology
 from meshq.ports import Delivery, Publication, Published, QueueStats
 from tests.contract.broker_rigs import Recorder, published

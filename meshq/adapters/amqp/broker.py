@@ -22,7 +22,7 @@ from meshq.adapters.amqp.peeking import Peeking
 from meshq.adapters.amqp.publisher import Outside, Publisher
 from meshq.adapters.amqp.reconnecting import Reconnecting
 from meshq.adapters.amqp.sizes import Sizes
-from meshq.adapters.amqp.subscriptions import Consumers
+from meshq.adapters.amqp.subscriptions import ChannelSubscription, Consumers
 from meshq.adapters.amqp.topology import (
     ACCESS_REFUSED,
     NOT_FOUND,
@@ -33,6 +33,7 @@ from meshq.adapters.amqp.topology import (
     unusable_exchange,
 )
 from meshq.core import topology
+from meshq.core.subscriptions import read_offset
 from meshq.core.topology import Desired, Topology, without
 from meshq.ports import (
     BrokerAway,
@@ -352,7 +353,10 @@ class AmqpBroker:
         in_order: bool = False,
     ) -> ConsumerHandle:
         """Raises ValueError for an invalid offset."""
-        return self._subscriptions.add(queue, prefetch, on_delivery, offset, in_order)
+        start = None if offset is None else read_offset(offset)
+        subscription = ChannelSubscription(queue, prefetch, on_delivery, start, in_order, self._changed)
+        self._subscriptions.add(subscription)
+        return subscription
 
     async def peek(self, queue: str, most: int) -> Peeked:
         connection = self._consuming.connection

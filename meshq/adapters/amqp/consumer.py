@@ -16,7 +16,6 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import Any, Protocol
 
 from pika.spec import BasicProperties
@@ -25,6 +24,7 @@ from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.core.message import DecodeError
+from meshq.core.subscriptions import Offset
 from meshq.core.topology import CONSUMER, DELAY, holds_calls, shared
 from meshq.ports import Delivery
 from meshq.tasks import settle
@@ -123,16 +123,6 @@ class AmqpDelivery:
             settler.settle(self._tag, requeue=True)
 
 
-def log_arguments(offset: int | str | None) -> dict[str, Any]:
-    """The arguments of basic.consume to begin in a log at `offset` (see ports.Broker.subscribe). Raises ValueError."""
-    if offset is None:
-        return {}
-    if isinstance(offset, int) or offset in ("first", "next"):
-        return {"x-stream-offset": offset}
-    time = datetime.fromisoformat(offset)
-    return {"x-stream-offset": time if time.tzinfo else time.replace(tzinfo=UTC)}
-
-
 LAST_ACKS = 1.0
 """Seconds from the last acknowledgement until its channel closes. The channel tells a quorum queue of 32
 acknowledgements at a time. If it closes earlier, it loses the rest: closed at once after 300, it gave back 268
@@ -214,15 +204,16 @@ class ChannelConsumer:
         channel.inner.add_on_cancel_callback(lambda _: self.drop())
         connection.on_deliver[channel.number] = self._on_content
 
-    async def start(self, prefetch: int, arguments: dict[str, Any]) -> None:
-        """Only a log has `arguments`. `stop` may be called meanwhile. Raises ChannelLost, TimeoutError."""
+    async def start(self, prefetch: int, offset: Offset | None) -> None:
+        """Only a log has an `offset`. `stop` may be called meanwhile. Raises ChannelLost, TimeoutError."""
         await self.channel.call(self.channel.inner.basic_qos, prefetch_count=prefetch)
         if self._stopped:
             return
         self._prefetch = prefetch
-        self._of_log = bool(arguments)
+        self._of_log = offset is not None
         self._came_at = self._loop.time()
         self._consuming = True
+        arguments = {"x-stream-offset": offset} if self._of_log else {}
         await self.channel.consume(self._queue, consumer_tag=CONSUMER, arguments=arguments)
 
     @property

@@ -5,12 +5,12 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from meshq.adapters.amqp.channel import Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.consumer import GONE_WITHIN, ChannelConsumer, log_arguments
+from meshq.adapters.amqp.consumer import GONE_WITHIN, ChannelConsumer
 from meshq.adapters.amqp.topology import Declarer, fault
+from meshq.core.subscriptions import Offset
 from meshq.core.topology import ONE_AT_A_TIME, Desired
 from meshq.ports import Delivery
 from meshq.tasks import in_time
@@ -25,9 +25,9 @@ class ChannelSubscription:
     queue: str
     prefetch: int
     on_delivery: Callable[[Delivery], None]
-    arguments: dict[str, Any]
-    changed: asyncio.Event
+    offset: Offset | None
     in_order: bool
+    changed: asyncio.Event
     consumer: ChannelConsumer | None = None
     cancelled: bool = False
 
@@ -63,19 +63,9 @@ class Consumers:
         self._changed = changed
         self._all: list[ChannelSubscription] = []
 
-    def add(
-        self,
-        queue: str,
-        prefetch: int,
-        on_delivery: Callable[[Delivery], None],
-        offset: int | str | None,
-        in_order: bool,
-    ) -> ChannelSubscription:
-        """Raises ValueError for an invalid offset."""
-        subscription = ChannelSubscription(queue, prefetch, on_delivery, log_arguments(offset), self._changed, in_order)
+    def add(self, subscription: ChannelSubscription) -> None:
         self._all.append(subscription)
         self._changed.set()
-        return subscription
 
     @property
     def any_dropped(self) -> bool:
@@ -119,7 +109,7 @@ class Consumers:
         consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
         subscription.consumer = consumer  # deliveries, and even a cancellation, may come before the answer is handled
         try:
-            await consumer.start(subscription.prefetch, subscription.arguments)
+            await consumer.start(subscription.prefetch, subscription.offset)
         except ChannelLost as lost:
             if subscription.cancelled and connection.is_open:
                 return []

@@ -22,13 +22,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from meshq.adapters.embedded.delivery import Holder, QueueOrLog, read_offset
+from meshq.adapters.embedded.delivery import Holder, QueueOrLog
 from meshq.adapters.embedded.exchange import Places
 from meshq.adapters.embedded.file import DiskRecords, MessageStore
 from meshq.adapters.embedded.log import EmbeddedLog, MemoryRecords
 from meshq.adapters.embedded.messages import Messages
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.turns import Turns
+from meshq.core.subscriptions import read_offset
 from meshq.core.topology import Desired, Queue, Topology, replies, reply_key, shared
 from meshq.ports import (
     BrokerAway,

@@ -6,14 +6,14 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
 from meshq.core.message import CONTENT_TYPE
+from meshq.core.subscriptions import Offset
 from meshq.core.topology import Queue
 from meshq.ports import Delivery, Publication, QueueStats
 
@@ -186,7 +186,7 @@ class Holder:
 
     prefetch: int
     on_delivery: Callable[[Delivery], None]
-    offset: "Offset" = "next"
+    offset: Offset = "next"
     """Where the consumer begins to read, if it consumes a log."""
     place: "QueueOrLog | None" = None
     """The queue or log that is consumed. None before it exists, and after the consumer has ended."""
@@ -239,28 +239,6 @@ class Holder:
             for entry in self.returned:
                 place.put_back(entry)
             place.left(self)
-
-
-Offset = int | datetime | Literal["first", "next"]
-"""A number stands for that record, or for the next one if it was deleted. A time stands for the first record that was
-written then or later. "next" means new records only."""
-
-
-def read_offset(given: int | str | None) -> Offset:
-    """See `Broker.subscribe`. Raises ValueError."""
-    if given is None or given == "next":
-        return "next"
-    if given == "first":
-        return "first"
-    if isinstance(given, str):
-        with suppress(ValueError):
-            moment = datetime.fromisoformat(given)
-            return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-    elif given >= 0:
-        return given
-    raise ValueError(
-        f"offset {given!r} is neither the number of a message nor first, next or a time such as 2026-11-01T00:00:00Z"
-    )
 
 
 RATE_WINDOW = 5
