@@ -77,9 +77,7 @@ class _Kept(NamedTuple):
 class Cache:
     """An LRU cache of the resolvers' answers that honours their TTLs. Times are monotonic seconds."""
 
-    def __init__(self, max_entries: int = MAX_ENTRIES, max_bytes: int = MAX_BYTES) -> None:
-        self._max_entries = max_entries
-        self._max_bytes = max_bytes
+    def __init__(self) -> None:
         self._kept: dict[Question, _Kept] = {}  # in the order of their last use
         self.bytes = 0
 
@@ -99,9 +97,9 @@ class Cache:
     def put(self, question: Question, answer: Message, now: float) -> None:
         self._take(question)
         kept = _Kept(answer.wire or answer.to_wire(), now, now + lifetime(answer))
-        if kept.until > now and kept.size <= self._max_bytes:
+        if kept.until > now and kept.size <= MAX_BYTES:
             self._add(question, kept)
-            while self.bytes > self._max_bytes or len(self._kept) > self._max_entries:
+            while self.bytes > MAX_BYTES or len(self._kept) > MAX_ENTRIES:
                 self._take(next(iter(self._kept)))
 
     def _take(self, question: Question) -> _Kept | None:

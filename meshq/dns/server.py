@@ -64,8 +64,7 @@ class DnsServer:
         self._clock = clock
         self.counts = dict.fromkeys(RESULTS, 0)
         self._responder: Responder | None = None
-        self._datagrams: list[asyncio.DatagramTransport] = []
-        self._listeners: list[asyncio.Server] = []
+        self._listeners: list[asyncio.Server | asyncio.DatagramTransport] = []
         self._streams: set[StreamWriter] = set()
         self._tasks = Tasks()
 
@@ -103,15 +102,12 @@ class DnsServer:
             datagrams.close()
             listener.close()
             raise
-        self._listeners.append(listener)
-        self._datagrams.append(transport)
+        self._listeners += listener, transport
         return taken
 
     async def close(self) -> None:
         for listener in self._listeners:
             listener.close()
-        for transport in self._datagrams:
-            transport.close()
         await self._tasks.close()
         if self._responder is not None:
             await self._responder.forwarder.close()
@@ -166,9 +162,6 @@ class _Datagrams(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         self._server.responder.answer(data[:MAX_QUERY], partial(self._reply, addr))
-
-    def error_received(self, exc: Exception) -> None:
-        """The client left before its answer came."""
 
     def _reply(self, addr: Any, answer: bytes) -> None:
         if not self._transport.is_closing():

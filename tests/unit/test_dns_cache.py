@@ -70,8 +70,9 @@ def test_what_may_not_be_kept_is_not() -> None:
     assert len(cache) == 0
 
 
-def test_the_least_used_goes_first() -> None:
-    cache = Cache(max_entries=2)
+def test_the_least_used_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.dns.forwarding.MAX_ENTRIES", 2)
+    cache = Cache()
     put(cache, "a", 100.0)
     put(cache, "b", 100.0)
     assert cache.get(question("a"), 101.0)
@@ -79,9 +80,10 @@ def test_the_least_used_goes_first() -> None:
     assert [cache.get(question(name), 101.0) is not None for name in "abc"] == [True, False, True]
 
 
-def test_bytes_are_bounded() -> None:
+def test_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     size = len(answer(f"www.example. 60 TXT {'x' * 250}").wire or b"") + OVERHEAD
-    cache = Cache(max_bytes=2 * size)
+    monkeypatch.setattr("meshq.dns.forwarding.MAX_BYTES", 2 * size)
+    cache = Cache()
     for name in "abc":
         put(cache, name, 100.0, text="x" * 250)
     assert (len(cache), cache.bytes) == (2, 2 * size)
