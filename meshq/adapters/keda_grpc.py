@@ -12,7 +12,7 @@ import grpc
 
 from meshq.adapters.keda_proto import externalscaler_pb2 as pb
 from meshq.adapters.tls import Served
-from meshq.core.errors import Code, Refused, refuse
+from meshq.core.errors import Code, Refused
 from meshq.core.names import show_server
 
 SERVICE = "externalscaler.ExternalScaler"
@@ -29,11 +29,7 @@ OPTIONS = (
     ("grpc.keepalive_permit_without_calls", 1),
 )
 
-_STATUS = {
-    Code.BAD_REQUEST: grpc.StatusCode.INVALID_ARGUMENT,
-    Code.OVERLOADED: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    Code.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
-}
+_STATUS = {Code.BAD_REQUEST: grpc.StatusCode.INVALID_ARGUMENT, Code.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE}
 
 
 class ExternalScaler(Protocol):
@@ -49,9 +45,8 @@ class ExternalScaler(Protocol):
 class KedaServer:
     """A server on one address. `close` also closes the scaler."""
 
-    def __init__(self, scaler: ExternalScaler, most_streams: int = MOST_STREAMS) -> None:
+    def __init__(self, scaler: ExternalScaler) -> None:
         self._scaler = scaler
-        self._most_streams = most_streams
         self._streams = 0
         self._closing = asyncio.Event()
         self._server: Any = None
@@ -90,9 +85,9 @@ class KedaServer:
 
     def _stream(self, answers: Callable[[Any], AsyncIterator[Any]], request: Any, response: Any) -> Any:
         async def call(asked: Any, context: Any) -> AsyncIterator[Any]:
-            if self._streams >= self._most_streams:
-                await _abort(
-                    context, refuse(Code.OVERLOADED, f"all {self._most_streams} streams of this server are in use")
+            if self._streams >= MOST_STREAMS:
+                await context.abort(
+                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"all {MOST_STREAMS} streams of this server are in use"
                 )
             self._streams += 1
             try:

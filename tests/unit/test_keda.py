@@ -16,7 +16,7 @@ import pytest
 import trustme
 import uvloop
 
-from meshq.adapters.keda_grpc import MOST_STREAMS, KedaServer
+from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.tls import Served, ServerFiles, load_server_files
 from meshq.scaling.figures import Wishes
 from meshq.scaling.keda import KedaScaler
@@ -78,10 +78,8 @@ def run(stubs: tuple[Any, Any], signals: ToldSignals) -> Run:
 
 
 @asynccontextmanager
-async def serving(
-    signals: ToldSignals, tls: Served | None = None, most_streams: int = MOST_STREAMS
-) -> AsyncIterator[tuple[KedaServer, int]]:
-    server = KedaServer(KedaScaler(signals), most_streams)
+async def serving(signals: ToldSignals, tls: Served | None = None) -> AsyncIterator[tuple[KedaServer, int]]:
+    server = KedaServer(KedaScaler(signals))
     port = await server.start("127.0.0.1", 0, tls)
     try:
         yield server, port
@@ -287,9 +285,13 @@ def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, An
     uvloop.run(scene())
 
 
-def test_streams_are_counted_and_end_with_their_clients(stubs: tuple[Any, Any], signals: ToldSignals) -> None:
+def test_streams_are_counted_and_end_with_their_clients(
+    stubs: tuple[Any, Any], signals: ToldSignals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.adapters.keda_grpc.MOST_STREAMS", 2)
+
     async def scene() -> None:
-        async with serving(signals, most_streams=2) as (_, port), dialled(stubs, port) as client:
+        async with serving(signals) as (_, port), dialled(stubs, port) as client:
             ref = client.ref(ORDERS)
             streams = [client.stub.StreamIsActive(ref), client.stub.StreamMetricSpec(ref)]
             for stream in streams:
