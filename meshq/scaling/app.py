@@ -6,8 +6,8 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -172,14 +172,14 @@ class SignalsServer:
         keda, http = KedaServer(KedaScaler(sampler)), Server()
         self._stack.push_async_callback(keda.close)
         self._stack.push_async_callback(http.close, LAST_ANSWERS)
-        tls = self._tls
-        grpc_port = await _bound("--grpc-port", ports.grpc, lambda port: keda.start(listen, port, tls))
-        http_port = await _bound("--http-port", ports.http, lambda port: http.listen(listen, port, api.handle))
-        if tls is None or not await self._is_ours():
+        with _binding("--grpc-port", ports.grpc):
+            grpc_port = await keda.start(listen, ports.grpc, self._tls)
+        with _binding("--http-port", ports.http):
+            http_port = await http.listen(listen, ports.http, api.handle)
+        if self._tls is None or not await self._is_ours():
             return SignalsPorts(grpc_port, http_port, 0)
-        https = await _bound(
-            "--https-port", ports.https, lambda port: http.listen(listen, port, api.handle, tls.context)
-        )
+        with _binding("--https-port", ports.https):
+            https = await http.listen(listen, ports.https, api.handle, self._tls.context)
         return SignalsPorts(grpc_port, http_port, https)
 
     async def _direct(self) -> DirectScaler | None:
@@ -234,9 +234,10 @@ def _figures(settings: SignalsSettings, clock: Clock) -> tuple[ListQueues, Calla
     return RabbitStats(broker, settings.management_url, clock).queues, lambda: ""
 
 
-async def _bound(option: str, port: int, listen: Callable[[int], Awaitable[int]]) -> int:
+@contextmanager
+def _binding(option: str, port: int) -> Iterator[None]:
     try:
-        return await listen(port)
+        yield
     except OSError as error:
         raise BadSettings([SettingFault(option, f"port {port}: {error.strerror or error}")]) from error
 

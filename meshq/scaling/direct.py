@@ -55,11 +55,13 @@ def parse_target(text: str) -> ScaledDeployment:
         check_service(parse_topic(topic)[0])
     except BadName as error:
         raise ValueError(f"{text[:120]!r}: {error}") from error
-    if least is not None and int(least) > int(most):
+    if least is None:
+        return ScaledDeployment(namespace, deployment, topic)
+    if int(least) > int(most):
         raise ValueError(f"{text[:120]!r}: the lowest number of replicas is above the highest")
-    if least is not None and int(most) < 1:
+    if int(most) < 1:
         raise ValueError(f"{text[:120]!r}: with at most 0 no replica could run; give at least 1")
-    return ScaledDeployment(namespace, deployment, topic, *((int(least), int(most)) if least is not None else ()))
+    return ScaledDeployment(namespace, deployment, topic, int(least), int(most))
 
 
 def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:

@@ -4,7 +4,7 @@ A stale or unknown figure has no value and no series: a 0 would be mistaken for 
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
 from meshq.core.names import topic
@@ -23,8 +23,7 @@ class Wishes(NamedTuple):
     stabilization: float | None = None
 
     def applied(self, policy: ScalingPolicy) -> ScalingPolicy:
-        changes = {each.name: value for each in fields(policy) if (value := getattr(self, each.name)) is not None}
-        return replace(policy, **changes)
+        return replace(policy, **{name: value for name, value in self._asdict().items() if value is not None})
 
 
 NO_WISHES = Wishes()

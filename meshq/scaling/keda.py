@@ -124,11 +124,11 @@ class KedaScaler:
         while not self._closing:
             # Taken before the look, so that a change during the look is not missed.
             changed = self._changes.setdefault(asked.service, asyncio.Event())
-            signal = self._signal(asked)
-            active = None if signal is None else _active(signal)
-            if signal is not None and active is not None and (active is not told or _asleep(signal)):
-                told = active
-                yield active
+            if (signal := self._signal(asked)) is not None:
+                active = _active(signal)
+                if active is not None and (active is not told or _asleep(signal)):
+                    told = active
+                    yield active
             await changed.wait()
 
     def _changed(self, of_topic: str) -> None:

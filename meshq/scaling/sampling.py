@@ -112,7 +112,6 @@ class Sampling:
         done = self._done(sums, known, seen.at, handled) if mesh.knows_queues and all_told else None
         there = (known.waiting or 0) + (known.in_flight or 0)
         single, shared = sums.spread.read(there, known.done, known.single) if mesh.knows_queues else (0, 1.0)
-        replicas = None if seen.picture is None else len(topic.instances)
         only_calls = known.calls > 0 and known.calls == known.waiting
         calls = callers.values() if only_calls else ()
         other_queues = sums.other_queues
@@ -125,8 +124,8 @@ class Sampling:
             in_flight=known.in_flight,
             done=done,
             reported_at=self._reported_at(topic, own, seen.at),
-            replicas=replicas,
-            ready=None if replicas is None else sum(each.state in LIVE for each in topic.instances),
+            replicas=None if seen.picture is None else len(topic.instances),
+            ready=None if seen.picture is None else sum(each.state in LIVE for each in topic.instances),
             slots=_slots(topic, own),
             busy=None if own is None else sums.busy.total,
             busy_squares=None if own is None else sums.squares.total,

@@ -7,6 +7,7 @@ messages at once. A draining replica takes no new messages, and ends once it has
 import math
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from heapq import heappop, heappush
 from random import Random
 from typing import Any
@@ -25,17 +26,15 @@ Message = tuple[float, ...]
 """Arrival time and service time, in seconds."""
 
 
+@dataclass(slots=True, eq=False)
 class SimulatedPod:
-    __slots__ = ("drained_reports", "in_flight", "ordered_at", "ready_at", "reported", "state")
-
-    def __init__(self, now: float) -> None:
-        self.ordered_at = now
-        self.ready_at = math.inf
-        self.in_flight = 0
-        self.reported = 0
-        """`in_flight` at its last report."""
-        self.drained_reports = 0
-        self.state = STARTING
+    ordered_at: float
+    ready_at: float = math.inf
+    in_flight: int = 0
+    reported: int = 0
+    """`in_flight` at its last report."""
+    drained_reports: int = 0
+    state: int = STARTING
 
 
 class SimulatedCluster:
