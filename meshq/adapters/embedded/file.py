@@ -14,7 +14,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -222,21 +222,21 @@ class MessageStore(DiskFile):
 
     def put_exchange(self, spec: ExchangeSpec) -> None:
         row = (spec.name, spec.kind, spec.internal, msgpack.packb(spec.arguments))
-        self._write("INSERT OR REPLACE INTO exchange VALUES (?, ?, ?, ?)", row)
+        self.write("INSERT OR REPLACE INTO exchange VALUES (?, ?, ?, ?)", row)
 
     def put_queue(self, queue: Queue) -> None:
-        self._write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (queue.name, msgpack.packb(queue.arguments)))
+        self.write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (queue.name, msgpack.packb(queue.arguments)))
 
     def put_binding(self, binding: Binding) -> None:
-        self._write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", _row(binding))
+        self.write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", astuple(binding))
 
     def delete_queue(self, name: str) -> None:
         """The queue must be empty."""
-        self._write("DELETE FROM queue WHERE name = ?", (name,))
+        self.write("DELETE FROM queue WHERE name = ?", (name,))
 
     def delete_binding(self, binding: Binding) -> None:
         sql = "DELETE FROM binding WHERE source = ? AND destination = ? AND key = ? AND to_exchange = ?"
-        self._write(sql, _row(binding))
+        self.write(sql, astuple(binding))
 
     def append(self, added: list[Statement], done: Callable[[bool], None]) -> None:
         """`done` gets True once the rows are on the disk, or False if they could not be written."""
@@ -260,10 +260,8 @@ class MessageStore(DiskFile):
         with self._committer as batch:
             batch.retried += _deletions(seq, body)
 
-    def cut_log(self, log_name: str, start: int) -> None:
-        self._write("DELETE FROM record WHERE log = ? AND number < ?", (log_name, start))
-
-    def _write(self, sql: str, row: tuple[object, ...]) -> None:
+    def write(self, sql: str, row: tuple[object, ...]) -> None:
+        """Run a statement with the next commit, and again until it is written."""
         with self._committer as batch:
             batch.retried.append((sql, row))
 
@@ -291,7 +289,7 @@ class DiskRecords:
         return found[0][0] if found else None
 
     def cut(self, start: int) -> None:
-        self._store.cut_log(self._log, start)
+        self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._log, start))
 
 
 def _deletions(seq: int, body: int | None) -> list[Statement]:
@@ -300,10 +298,6 @@ def _deletions(seq: int, body: int | None) -> list[Statement]:
     if body is not None:
         found.append(("DELETE FROM body WHERE number = ?", (body,)))
     return found
-
-
-def _row(binding: Binding) -> tuple[object, ...]:
-    return (binding.source, binding.destination, binding.key, binding.to_exchange)
 
 
 def _arguments(packed: bytes) -> tuple[tuple[str, str | int], ...]:

@@ -62,7 +62,6 @@ class DiskSpool:
     def __init__(self, directory: Path, limit: int) -> None:
         self._lock = lock.hold(directory / "lock", directory)
         self._directory = directory
-        self._limit = limit
         self._file = SpoolFile(directory / "spool.db", limit)
         try:
             self.waiting, self._last = self._file.look()
