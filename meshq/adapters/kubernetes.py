@@ -152,7 +152,9 @@ class Kubernetes:
         """The matching pods, except finished ones."""
         with translated(self._where, f"the pods {selector} of {namespace}"):
             found = await self._core.list_namespaced_pod(namespace, label_selector=selector)
-        return [_pod(each) for each in found.items if not _is_over(each)]
+        return [
+            _pod(each) for each in found.items if not each.status or each.status.phase not in ("Succeeded", "Failed")
+        ]
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         change = {"metadata": {"annotations": {COST: str(cost)}}}
@@ -320,10 +322,6 @@ def _pod(found: client.V1Pod) -> Pod:
         pending=bool(status and status.phase == "Pending"),
         unplaced=any(each.type == "PodScheduled" and each.reason == "Unschedulable" for each in conditions),
     )
-
-
-def _is_over(found: client.V1Pod) -> bool:
-    return bool(found.status and found.status.phase in ("Succeeded", "Failed"))
 
 
 def _cost(text: str | None) -> int | None:

@@ -214,7 +214,10 @@ class _Look:
     async def _consume(self, most: int) -> int:
         """Take up to `most` messages with a new consumer. Returns the number of messages left in the queue."""
         self._arrived = 0
-        tag = await self._start_consumer(most)
+        tag = f"meshq-look-{self._consumers:06}"  # consumers return their messages in the order of their names
+        self._consumers += 1
+        await self._channel.call(self._channel.inner.basic_qos, prefetch_count=most)
+        await self._channel.consume(self._queue, consumer_tag=tag)
         idle = 0.0
         while True:
             ready, consumers = await self._channel.figures(self._queue)
@@ -228,14 +231,6 @@ class _Look:
             idle = 0.0 if self._arrived > before else idle + GRACE
         await self._channel.call(self._channel.inner.basic_cancel, consumer_tag=tag)
         return ready
-
-    async def _start_consumer(self, most: int) -> str:
-        """Returns the consumer's name. Consumers return their messages in the order of their names."""
-        tag = f"meshq-look-{self._consumers:06}"
-        self._consumers += 1
-        await self._channel.call(self._channel.inner.basic_qos, prefetch_count=most)
-        await self._channel.consume(self._queue, consumer_tag=tag)
-        return tag
 
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
         self._held += 1
