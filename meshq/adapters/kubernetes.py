@@ -3,8 +3,8 @@ pods, other programs that scale them, and the server of external metrics. For th
 certificates that the API trusts. For the gateway: all objects of some kinds as JSON, and their statuses. Errors say
 what to do.
 
-The official client takes 160 MB and 3 s to start, most of it for kinds that meshq does not use. Only programs that
-import this module pay for that."""
+The official client carries the requests, and the answers are read as JSON: its typed APIs would take 3 s to load, most
+of it for kinds that meshq does not use."""
 
 import asyncio
 import json
@@ -16,6 +16,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -76,6 +77,10 @@ SECONDS = 5.0
 """The timeout of one request."""
 COST = "controller.kubernetes.io/pod-deletion-cost"
 EXTERNAL_METRICS = "v1beta1.external.metrics.k8s.io"
+SCALERS = {"HorizontalPodAutoscaler": "autoscaling/v2", "ScaledObject": "keda.sh/v1alpha1"}
+"""Kind -> its API. A cluster without KEDA does not know the second."""
+_SCALE = "/apis/apps/v1/namespaces/{}/deployments/{}/scale"
+_SECRET = "/api/v1/namespaces/{}/secrets/{}"
 MERGE = "application/merge-patch+json"
 APPLY = "application/apply-patch+yaml"
 LIST_SECONDS = 30.0
@@ -102,11 +107,6 @@ class _AbruptHandler(ResponseHandler):
 
 
 class _RestClient(RESTClientObject):
-    async def request(self, *args: Any, **more: Any) -> Any:
-        """The timeout is SECONDS unless the request names another. The library's own is five minutes."""
-        more["_request_timeout"] = more.get("_request_timeout") or SECONDS
-        return await super().request(*args, **more)  # type: ignore[no-untyped-call]
-
     def _create_connector(self) -> aiohttp.TCPConnector:
         """Its connections end without waiting for the server's TLS goodbye. aiohttp forgets a connection that waits for
         it, such as that of a cancelled watch, and the socket would outlive `close`."""
@@ -124,113 +124,88 @@ class Kubernetes:
         with translated(self._where, "the service account"):
             self._api = client.ApiClient(configuration(access))
             self._api.rest_client = _RestClient(self._api.configuration)
-        self._apps = client.AppsV1Api(self._api)
-        self._core = client.CoreV1Api(self._api)
-        self._autoscaling = client.AutoscalingV2Api(self._api)
-        self._custom = client.CustomObjectsApi(self._api)
-        self._registration = client.ApiregistrationV1Api(self._api)
-        self._admission = client.AdmissionregistrationV1Api(self._api)
 
     async def close(self) -> None:
         await self._api.rest_client.close()
 
     async def scale(self, namespace: str, deployment: str) -> Scale:
         with translated(self._where, f"Deployment {namespace}/{deployment}"):
-            found = await self._apps.read_namespaced_deployment_scale(deployment, namespace)
-        # The answer leaves out a count of 0.
-        replicas = (found.spec and found.spec.replicas) or 0
-        selector = (found.status and found.status.selector) or ""
-        return Scale(replicas, selector, (found.metadata and found.metadata.resource_version) or "")
+            found = await self._read(_SCALE.format(namespace, deployment))
+            replicas = int(found.get("spec", {}).get("replicas", 0))  # the answer leaves out a count of 0
+            return Scale(replicas, found.get("status", {}).get("selector", ""), found["metadata"]["resourceVersion"])
 
     async def set_replicas(self, namespace: str, deployment: str, replicas: int, version: str) -> None:
         """Raises ClusterFault also if another client has changed the Deployment since `version`."""
         change = {"metadata": {"resourceVersion": version}, "spec": {"replicas": replicas}}
         with translated(self._where, f"Deployment {namespace}/{deployment}"):
-            await self._apps.patch_namespaced_deployment_scale(deployment, namespace, change, _content_type=MERGE)
+            await self._ask("PATCH", _SCALE.format(namespace, deployment), change, MERGE)
 
     async def pods(self, namespace: str, selector: str) -> Sequence[Pod]:
         """The matching pods, except finished ones."""
         with translated(self._where, f"the pods {selector} of {namespace}"):
-            found = await self._core.list_namespaced_pod(namespace, label_selector=selector)
-        return [
-            _pod(each) for each in found.items if not each.status or each.status.phase not in ("Succeeded", "Failed")
-        ]
+            found = await self._read(f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}")
+            pods = found["items"] or ()
+            return [_pod(each) for each in pods if each["status"].get("phase") not in ("Succeeded", "Failed")]
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         change = {"metadata": {"annotations": {COST: str(cost)}}}
         with translated(self._where, f"Pod {namespace}/{pod}"):
-            await self._core.patch_namespaced_pod(pod, namespace, change, _content_type=MERGE)
+            await self._ask("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", change, MERGE)
 
     async def scalers(self, namespace: str, deployment: str) -> Sequence[str]:
         """Other programs that scale the Deployment: `HorizontalPodAutoscaler orders`, `ScaledObject orders`."""
-        with translated(self._where, f"the HorizontalPodAutoscalers of {namespace}"):
-            found = await self._autoscaling.list_namespaced_horizontal_pod_autoscaler(namespace)
-        targets = [(each.metadata, each.spec and each.spec.scale_target_ref) for each in found.items]
-        names = [
-            f"HorizontalPodAutoscaler {metadata.name if metadata else ''}"
-            for metadata, target in targets
-            if target and target.kind == "Deployment" and target.name == deployment
-        ]
-        return [*names, *[f"ScaledObject {name}" for name in await self._scaled_objects(namespace, deployment)]]
-
-    async def _scaled_objects(self, namespace: str, deployment: str) -> Sequence[str]:
-        """The names of the Deployment's ScaledObjects; empty if KEDA is not installed."""
-        with translated(self._where, f"the ScaledObjects of {namespace}"):
-            try:
-                found: Any = await self._custom.list_namespaced_custom_object(
-                    "keda.sh", "v1alpha1", namespace, "scaledobjects"
-                )
-            except NotFoundException:
-                return []
-            targets = [(each["metadata"]["name"], each["spec"]["scaleTargetRef"]) for each in found["items"]]
-        return [
-            name
-            for name, target in targets
-            if target.get("kind", "Deployment") == "Deployment" and target.get("name") == deployment
-        ]
+        names = []
+        for kind, api in SCALERS.items():
+            with translated(self._where, f"the {kind}s of {namespace}"), suppress(NotFoundException):
+                found = await self._read(f"/apis/{api}/namespaces/{namespace}/{kind.lower()}s")
+                for each in found["items"] or ():
+                    target = each["spec"]["scaleTargetRef"]
+                    if target.get("kind", "Deployment") == "Deployment" and target.get("name") == deployment:
+                        names.append(f"{kind} {each['metadata']['name']}")
+        return names
 
     async def external_metrics(self) -> str | None:
         """`namespace/service` of the server of the external metrics API; None if there is none."""
         with translated(self._where, f"APIService {EXTERNAL_METRICS}"):
             try:
-                found = await self._registration.read_api_service(EXTERNAL_METRICS)
+                found = await self._read(f"/apis/apiregistration.k8s.io/v1/apiservices/{EXTERNAL_METRICS}")
             except NotFoundException:
                 return None
-        service = found.spec and found.spec.service
-        return f"{service.namespace}/{service.name}" if service else "the Kubernetes API itself"
+            service = found["spec"].get("service")
+            return f"{service['namespace']}/{service['name']}" if service else "the Kubernetes API itself"
 
     async def secret(self, namespace: str, name: str) -> Secret:
         with translated(self._where, f"Secret {namespace}/{name}"):
-            found = await self._core.read_namespaced_secret(name, namespace)
-            values = {key: b64decode(value) for key, value in (found.data or {}).items()}
-        return Secret(values, (found.metadata and found.metadata.resource_version) or "")
+            found = await self._read(_SECRET.format(namespace, name))
+            values = {key: b64decode(value) for key, value in found.get("data", {}).items()}
+            return Secret(values, found["metadata"]["resourceVersion"])
 
     async def set_secret(self, namespace: str, name: str, new: Secret) -> None:
         """Raises ClusterFault also if another client has changed the Secret since `new.version`."""
         data = {key: b64encode(value).decode() for key, value in new.values.items()}
         change = {"metadata": {"resourceVersion": new.version}, "data": data}
         with translated(self._where, f"Secret {namespace}/{name}"):
-            await self._core.patch_namespaced_secret(name, namespace, change, _content_type=MERGE)
+            await self._ask("PATCH", _SECRET.format(namespace, name), change, MERGE)
 
     async def trust(self, name: str, authorities: bytes) -> None:
         """Set `authorities` (PEM) as the CA bundle of every webhook in a MutatingWebhookConfiguration."""
+        path = f"/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}"
         bundle = b64encode(authorities).decode()
         with translated(self._where, f"MutatingWebhookConfiguration {name}"):
-            found = await self._admission.read_mutating_webhook_configuration(name)
-            others = [each.name for each in found.webhooks or () if each.client_config.ca_bundle != bundle]
+            webhooks = (await self._read(path)).get("webhooks", ())
+            others = [each["name"] for each in webhooks if each["clientConfig"].get("caBundle") != bundle]
             if others:
                 change = {"webhooks": [{"name": each, "clientConfig": {"caBundle": bundle}} for each in others]}
-                await self._admission.patch_mutating_webhook_configuration(name, change, _content_type=STRATEGIC)
+                await self._ask("PATCH", path, change, STRATEGIC)
 
     # --- meshq.gateway.kube.follow.KubernetesApi ----------------------------------------------------------------------
 
     async def objects(self, path: str) -> tuple[Sequence[Any], str]:
         with translated(self._where, path):
             try:
-                answer = await self._ask("GET", path, seconds=LIST_SECONDS)
+                found = await self._read(path, LIST_SECONDS)
             except NotFoundException:
                 return [], ""
-            found = json.loads(await answer.read())
             return [_lean(each) for each in found["items"] or ()], found["metadata"]["resourceVersion"]
 
     async def changes(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
@@ -282,13 +257,17 @@ class Kubernetes:
         with translated(self._where, path), suppress(ConflictException):
             await self._ask("POST", path, event)
 
+    async def _read(self, path: str, seconds: float = SECONDS) -> Any:
+        answer = await self._ask("GET", path, seconds=seconds)
+        return json.loads(await answer.read())
+
     async def _ask(
         self,
         method: str,
         path: str,
         body: object = None,
         kind: str = "application/json",
-        seconds: float | aiohttp.ClientTimeout | None = None,
+        seconds: float | aiohttp.ClientTimeout = SECONDS,
     ) -> aiohttp.ClientResponse:
         """For GET, the caller must read the body. Raises ApiException."""
         headers = {"Accept": "application/json", "Content-Type": kind}
@@ -310,17 +289,17 @@ def _lean(found: Any) -> Any:
     return {**{key: value for key, value in found.items() if key not in ("apiVersion", "kind")}, "metadata": metadata}
 
 
-def _pod(found: client.V1Pod) -> Pod:
-    metadata, status = found.metadata, found.status
-    conditions = (status and status.conditions) or []
+def _pod(found: Any) -> Pod:
+    metadata, status = found["metadata"], found["status"]
+    conditions = status.get("conditions", ())
     return Pod(
-        name=(metadata and metadata.name) or "",
-        address=(status and status.pod_ip) or "",
-        ready=any(each.type == "Ready" and each.status == "True" for each in conditions),
-        going=bool(metadata and metadata.deletion_timestamp),
-        cost=_cost(((metadata and metadata.annotations) or {}).get(COST)),
-        pending=bool(status and status.phase == "Pending"),
-        unplaced=any(each.type == "PodScheduled" and each.reason == "Unschedulable" for each in conditions),
+        name=metadata["name"],
+        address=status.get("podIP", ""),
+        ready=any(each["type"] == "Ready" and each["status"] == "True" for each in conditions),
+        going="deletionTimestamp" in metadata,
+        cost=_cost(metadata.get("annotations", {}).get(COST)),
+        pending=status.get("phase") == "Pending",
+        unplaced=any(each["type"] == "PodScheduled" and each.get("reason") == "Unschedulable" for each in conditions),
     )
 
 
@@ -347,7 +326,7 @@ def translated(where: str, what: str) -> Iterator[None]:
         raise ClusterFault(_answered(error, what)) from error
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         raise ClusterFault(f"the Kubernetes API at {where} {_away(error)}") from error
-    except (ValueError, LookupError, TypeError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise ClusterFault(
             f"the Kubernetes API at {where} gave an answer for {what} that meshq cannot read: {error}"
         ) from error

@@ -192,7 +192,7 @@ async def _run(listen: str, port: int, choice: SidecarChoice, files: Certificate
 
 
 async def _own_certificate(stack: AsyncExitStack) -> OwnCertificate:
-    """Imports the Kubernetes client lazily: the import takes three seconds and more memory than all the rest."""
+    """Imports the Kubernetes client lazily: the import takes a second and 40 MB."""
     from meshq.adapters.kubernetes import FOLDER, Kubernetes, in_cluster
 
     try:

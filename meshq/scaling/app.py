@@ -99,7 +99,7 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
 
 
 def kubernetes_of_pod(environment: Mapping[str, str]) -> "Kubernetes":
-    """Imports the adapter lazily: the import takes three seconds and more memory than all the rest. Raises ClusterFault
+    """Imports the adapter lazily: the import takes a second and 40 MB. Raises ClusterFault
     outside a pod.
     """
     from meshq.adapters.kubernetes import Kubernetes, in_cluster
