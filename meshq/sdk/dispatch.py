@@ -116,7 +116,7 @@ class Subscribed:
 class Dispatcher:
     """`app_token` is MESHQ_APP_TOKEN, which proves that a request at the app's port comes from the sidecar.
     `middleware` lists the outermost first. `on_errors` maps exception classes to their handlers. The routes in `last`
-    are tried after all added routes."""
+    are tried after all others. `events` are the subscriptions by name."""
 
     def __init__(
         self,
@@ -124,7 +124,9 @@ class Dispatcher:
         app_token: str,
         middleware: Sequence[Middleware],
         on_errors: Mapping[type[BaseException], Function],
+        routes: Iterable[HandlerRoute],
         last: Iterable[HandlerRoute],
+        events: Mapping[str, Subscribed],
     ) -> None:
         self._mesh = mesh
         self._app_token = app_token.encode()
@@ -140,18 +142,13 @@ class Dispatcher:
         self._exact: dict[str, dict[str, Handler]] = defaultdict(dict)
         """Path -> method -> handler, for paths without parameters."""
         self._templates: list[HandlerRoute] = []
+        for route in routes:
+            if route.path.names:
+                self._templates.append(route)
+            else:
+                self._exact[route.path.text][route.method] = route.handler
         self._last = tuple(last)
-        self._events: dict[str, Subscribed] = {}
-        """By path."""
-
-    def add(self, route: HandlerRoute) -> None:
-        if route.path.plain:
-            self._exact[route.path.text][route.method] = route.handler
-        else:
-            self._templates.append(route)
-
-    def add_event(self, name: str, subscribed: Subscribed) -> None:
-        self._events[EVENTS_PATH + name] = subscribed
+        self._events = {EVENTS_PATH + name: each for name, each in events.items()}
 
     async def respond(self, request: HttpRequest, *, linked: bool = False) -> HttpResponse:
         """`linked`: the request came over the link, so it is from the sidecar. Raises only on cancellation."""

@@ -98,10 +98,6 @@ class Template:
             pattern += f"(?P<{name}>{'.+' if path else '[^/]+'})" if name else ""
         self._pattern = re.compile(pattern)
 
-    @property
-    def plain(self) -> bool:
-        return not self.names
-
     def match(self, path: str) -> dict[str, str] | None:
         found = self._pattern.fullmatch(path)
         return None if found is None else found.groupdict()

@@ -206,13 +206,15 @@ class Service(Router):
             HandlerRoute("GET", Template(path), read(cache(document), None))
             for path, document in (("/openapi.json", self.openapi), ("/asyncapi.json", self.asyncapi))
         )
-        found = Dispatcher(self.mesh, self._app_token, self._middleware, self._on_errors, documents)
-        for route in self.routes:
-            found.add(route._replace(handler=overridden(route.handler, self._overridden, route.path, route.method)))
-        for name, each in self.subscribed.items():
-            on = each.on._replace(handler=overridden(each.on.handler, self._overridden))
-            found.add_event(name, replace(each, on=on))
-        return found
+        routes = [
+            route._replace(handler=overridden(route.handler, self._overridden, route.path, route.method))
+            for route in self.routes
+        ]
+        events = {
+            name: replace(each, on=each.on._replace(handler=overridden(each.on.handler, self._overridden)))
+            for name, each in self.subscribed.items()
+        }
+        return Dispatcher(self.mesh, self._app_token, self._middleware, self._on_errors, routes, documents, events)
 
     def living(self) -> AbstractAsyncContextManager[object]:
         """A new context manager of the service's lifespan."""

@@ -66,7 +66,8 @@ class Serving:
         self._service = service
         self._running: set[asyncio.Task[None]] = set()
         self._lost = asyncio.Event()
-        self._ready = asyncio.Event()
+        self.ready = asyncio.Event()
+        """Set once the sidecar gives messages and the subscriptions are made."""
         self._server: Any = None
         self._context = copy_context()
         self._sidecar = _Served(service.mesh, partial(LinkWay, handle=self._take, on_end=self._lost.set, port=inside))
@@ -79,10 +80,6 @@ class Serving:
                 await self._keep()
             except asyncio.CancelledError:
                 await asyncio.shield(self._finish())
-
-    async def ready(self) -> None:
-        """Wait until the sidecar gives messages and the subscriptions are made."""
-        await self._ready.wait()
 
     async def _keep(self) -> None:
         sidecar, service = self._sidecar, self._service
@@ -102,8 +99,8 @@ class Serving:
             known = True
             if not isinstance(sidecar.transport.way, LinkWay):
                 await self._listen()
-            if not self._ready.is_set():
-                self._ready.set()
+            if not self.ready.is_set():
+                self.ready.set()
                 await self._compare()
             await self._lost.wait()
             logger.info("the link to the sidecar was lost and is being opened again")
@@ -169,7 +166,7 @@ async def serving(service: ServedService) -> AsyncIterator[None]:
     served = Serving(service, inside=True)
     task = asyncio.get_running_loop().create_task(served.run(), name=f"serve {service.name}")
     task.add_done_callback(partial(_say_failure, service.name))
-    ready = asyncio.get_running_loop().create_task(served.ready())
+    ready = asyncio.get_running_loop().create_task(served.ready.wait())
     try:
         await asyncio.wait((task, ready), return_when=asyncio.FIRST_COMPLETED)
         if task.done():

@@ -49,7 +49,7 @@ def view_of(said: Mapping[str, Any], response: HttpResponse) -> ServiceView:
         VersionView(
             str(each["version"]),
             each["topic"],
-            int(each["instances"]) if isinstance(each["instances"], int) else len(each["instances"]),
+            int(each["instances"]),
             int(each["ready"]),
             tuple(sorted(each["states"].items())),
         )

@@ -26,7 +26,7 @@ def test_what_fails_after_the_start_is_said_at_once_and_raised_at_the_end(
     fail = asyncio.Event()
 
     async def kept(serving: Serving) -> None:
-        serving._ready.set()
+        serving.ready.set()
         await fail.wait()
         raise refused
 
@@ -150,7 +150,7 @@ def test_what_an_earlier_start_subscribed_to_ends_where_its_handler_is_gone() ->
 
 def test_what_the_body_raises_goes_before(monkeypatch: pytest.MonkeyPatch) -> None:
     async def kept(serving: Serving) -> None:
-        serving._ready.set()
+        serving.ready.set()
         await asyncio.Event().wait()
 
     monkeypatch.setattr(Serving, "_keep", kept)
