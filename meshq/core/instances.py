@@ -133,6 +133,11 @@ class ServiceRecord:
     def of_major(self, major: int) -> list[Instance]:
         return [i for i in self.instances if major in i.majors]
 
+    def first_ready(self, major: int | None = None) -> str:
+        """The lowest id of a ready instance, or "". That instance does the work that only one of them should do."""
+        among = self.instances if major is None else self.of_major(major)
+        return min((i.id for i in among if i.state is State.READY), default="")
+
 
 class Renewal(NamedTuple):
     """The registry's answer to a renewal."""
@@ -165,6 +170,10 @@ class Snapshot:
     @cached_property
     def instance_count(self) -> int:
         return sum(len(s.instances) for s in self.services.values())
+
+    def policy_of(self, service: str) -> Policy:
+        """An empty policy if the service has none."""
+        return self.policies.get(service) or Policy(service)
 
 
 EMPTY = Snapshot(-1, MappingProxyType({}))

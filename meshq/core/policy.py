@@ -68,3 +68,6 @@ class Policy:
     """The scaling policy. None: the defaults of ScalingPolicy."""
     current: int | None = None
     """The major for calls without a version, if there are no weights. None: core/current.py decides."""
+
+    def allows(self, caller: str) -> bool:
+        return self.allow is None or caller in self.allow

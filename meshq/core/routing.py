@@ -183,8 +183,7 @@ def unheard_of(address: Address, snapshot: Snapshot) -> Problem | None:
 
 
 def _denial(address: Address, snapshot: Snapshot, caller: str) -> Problem | None:
-    policy = snapshot.policies.get(address.service)
-    if policy is None or policy.allow is None or caller in policy.allow:
+    if snapshot.policy_of(address.service).allows(caller):
         return None
     return Problem(
         Code.DENIED, f"the route policy of {address.service} does not allow {caller or 'this caller'} (its key `allow`)"
@@ -193,7 +192,7 @@ def _denial(address: Address, snapshot: Snapshot, caller: str) -> Problem | None
 
 def _routes(address: Address, snapshot: Snapshot) -> Route | Problem | WeightedRoutes:
     service = snapshot.services.get(address.service)
-    policy = snapshot.policies.get(address.service) or Policy(address.service)
+    policy = snapshot.policy_of(address.service)
     selector = address.selector
     if selector is not None and selector.major is not None:
         return _to(service or ServiceRecord(address.service, {}), policy, selector.major)

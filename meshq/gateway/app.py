@@ -21,7 +21,6 @@ from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.tls import ServerFiles, load_server_files, server_context, stamp
 from meshq.core.addresses import client_of
 from meshq.core.findings import is_late, some
-from meshq.core.instances import State
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.core.sizes import Memory, Unread
 from meshq.gateway import callbacks, config
@@ -388,8 +387,7 @@ class Gateway:
         """
         services, settings = self.sidecar.pictures.picture.services, self._settings
         own = services.get(settings.service)
-        ready = () if own is None else [each.id for each in own.instances if each.state is State.READY]
-        writes = min(ready, default="") == settings.instance
+        writes = own is not None and own.first_ready() == settings.instance
         return ReplicaState(frozenset(services), self._listeners.closed, writes)
 
     def _late(self) -> str:

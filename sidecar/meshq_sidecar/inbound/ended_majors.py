@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from meshq.core import topology
 from meshq.core.current import AWAY, current_major, shares
 from meshq.core.delivery import safe_to_repeat, time_left_ms
-from meshq.core.instances import Snapshot, State
+from meshq.core.instances import Snapshot
 from meshq.core.message import DecodeError, Request, encode_request
 from meshq.core.names import topic
 from meshq.core.topology import work_destination
@@ -55,16 +55,14 @@ class EndedMajors:
 
     def _find_ended(self, picture: Snapshot) -> Iterator[str]:
         name = self._identity.service
-        service, policy = picture.services.get(name), picture.policies.get(name)
-        if service is None or not service.majors or picture.stale or (policy is not None and policy.weights):
+        service, policy = picture.services.get(name), picture.policy_of(name)
+        if service is None or not service.majors or picture.stale or policy.weights:
             return
-        chosen = None if policy is None else policy.current
-        current, takes = current_major(service, chosen), shares(service, chosen)
+        current, takes = current_major(service, policy.current), shares(service, policy.current)
         if current not in takes:
             current = max(takes)
         self._current = topic(name, current)
-        ready = [each.id for each in service.of_major(current) if each.state is State.READY]
-        if min(ready, default="") != self._identity.instance:
+        if service.first_ready(current) != self._identity.instance:
             return
         for major in service.majors:
             if major not in takes and all(each.state in AWAY for each in service.of_major(major)):

@@ -57,13 +57,11 @@ class OwnCurrent:
         service = picture.services.get(self._service)
         if service is None:
             return
-        policy = picture.policies.get(self._service)
-        weighted = policy is not None and bool(policy.weights)
-        self._settled = weighted or record_of_call(service, self._chosen(), 0) is None
+        policy = picture.policy_of(self._service)
+        self._settled = bool(policy.weights) or record_of_call(service, policy.current, 0) is None
         if self._settled:
             self._called = None
-        ready = (each.id for each in service.instances if each.state is State.READY)
-        if min(ready, default="") == self._instance and self._due() is not None:
+        if service.first_ready() == self._instance and self._due() is not None:
             self._soon()
 
     def called(self, topic: str) -> None:
@@ -82,14 +80,11 @@ class OwnCurrent:
         service = self._picture.services.get(self._service)
         if service is None or self._picture.stale:
             return None
-        due = record_due(service, self._chosen())
+        chosen = self._picture.policy_of(self._service).current
+        due = record_due(service, chosen)
         if due is None and self._called is not None:
-            due = record_of_call(service, self._chosen(), self._called)
+            due = record_of_call(service, chosen, self._called)
         return due
-
-    def _chosen(self) -> int | None:
-        policy = self._picture.policies.get(self._service)
-        return None if policy is None else policy.current
 
 
 @dataclass(eq=False)

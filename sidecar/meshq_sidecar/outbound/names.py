@@ -42,9 +42,8 @@ class Naming:
         """The cluster's own name of a captured service that no instance serves. The service may sleep, or have lost its
         sidecar and still answer in the cluster. None if it is served, or if this service may not call it."""
         picture, cluster = self._picture(), self.zone.cluster
-        known, policy = picture.services.get(service), picture.policies.get(service)
-        allowed = policy is None or policy.allow is None or self._own in policy.allow
-        if cluster is None or known is None or known.instances or not allowed:
+        known = picture.services.get(service)
+        if cluster is None or known is None or known.instances or not picture.policy_of(service).allows(self._own):
             return None
         return full_name(service, cluster)
 
