@@ -127,12 +127,9 @@ def _topic_of(queue: str) -> str | None:
 
 
 def _buried(record: DeadLetter, lies_in: str, reply_to: str) -> Letter:
-    try:
-        inside = decode(record.body)
-    except DecodeError:
-        inside = []
+    inside, _ = _decoded(record.body, CONTENT_TYPE)
     # Pick the dead record out of its pack.
-    records = tuple([message for message in inside if message.id == record.id] or inside)
+    records = tuple(message for message in inside if message.id == record.id) or inside
     return Letter(
         _id(record.id, records, record.body),
         _topic_of(lies_in) or _topic_of(record.queue),

@@ -9,7 +9,7 @@ from contextlib import suppress
 from enum import Enum
 from urllib.parse import urlsplit
 
-from meshq.core.errors import Code, refuse
+from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import Headers, header
 from meshq.core.names import BadName, HostName, bare_host, parse_host
 from meshq.core.selectors import Address, major_selector
@@ -22,10 +22,8 @@ class Whose(Enum):
 
 def read_host(host: str, domain: str) -> Address | Whose:
     """`host` is a Host field. Raises Refused for a malformed name in the mesh's domain."""
-    try:
+    with refusing(Code.BAD_ADDRESS):
         name = parse_host(host, domain)
-    except BadName as error:
-        raise refuse(Code.BAD_ADDRESS, str(error)) from error
     if name is not None:
         return _address(name)
     return Whose.LOCAL if is_loopback(host) else Whose.STRANGER

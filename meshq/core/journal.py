@@ -108,15 +108,23 @@ Listener = Callable[[Sent | Tried, Request | None, HttpResponse | Failed | None]
 """Gets each entry and, for an attempt, also the request and its outcome."""
 
 
+When = Callable[[float], int]
+"""Converts monotonic time to mesh time."""
+
+
+def in_mesh_time(now: float, now_ms: int) -> When:
+    return lambda at: int(now_ms - (now - at) * 1000)
+
+
 class Journal:
-    def __init__(self, most: int = MOST) -> None:
-        self._answered: deque[tuple[Any, ...]] = deque(maxlen=most)
+    def __init__(self) -> None:
+        self._answered: deque[tuple[Any, ...]] = deque(maxlen=MOST)
         """Waited calls that succeeded."""
-        self._sent: deque[tuple[Any, ...]] = deque(maxlen=most)
+        self._sent: deque[tuple[Any, ...]] = deque(maxlen=MOST)
         """Durable messages, and waited calls that failed."""
-        self._handled: deque[tuple[Any, ...]] = deque(maxlen=most)
-        self._failed: deque[tuple[Any, ...]] = deque(maxlen=most)
-        self._facts: deque[Fact] = deque(maxlen=most)
+        self._handled: deque[tuple[Any, ...]] = deque(maxlen=MOST)
+        self._failed: deque[tuple[Any, ...]] = deque(maxlen=MOST)
+        self._facts: deque[Fact] = deque(maxlen=MOST)
         self.listeners: list[Listener] = []
         """The access log, if one is written, and open taps."""
 
@@ -164,14 +172,10 @@ class Journal:
     def steps(self, ident: str, now: float, now_ms: int) -> Iterator[dict[str, Any]]:
         """The entries of a message, as JSON with times in Unix milliseconds. `ident`: see `is_meant`. `now` is
         monotonic time, `now_ms` mesh time."""
-        return chain.from_iterable(self.look(ident, now, now_ms))
+        return chain.from_iterable(self.look(ident, in_mesh_time(now, now_ms)))
 
-    def look(self, ident: str, now: float, now_ms: int) -> Iterator[list[dict[str, Any]]]:
+    def look(self, ident: str, when: When) -> Iterator[list[dict[str, Any]]]:
         """Like `steps`, but yields a list per LOOKED_AT entries, so that the event loop can run in between."""
-
-        def when(at: float) -> int:
-            return int(now_ms - (now - at) * 1000)
-
         kinds: tuple[tuple[deque[Any], Callable[[Any, When], dict[str, Any]]], ...] = (
             (self._answered, _sent),
             (self._sent, _sent),
@@ -183,9 +187,6 @@ class Journal:
             left = iter(tuple(entries))  # a copy, because entries are added between yields
             while some := list(islice(left, LOOKED_AT)):
                 yield [told(entry, when) for entry in some if is_meant(entry[0], ident)]
-
-
-When = Callable[[float], int]
 
 
 def shown_request(method: str, target: bytes) -> str:

@@ -6,11 +6,11 @@ handled a message reports it. The sender reports messages that the mesh refused 
 Every pod can reach the admin port, so a poll needs a token (docs/architecture.md, "Watching messages")."""
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from meshq.core.http import Failed, Headers, HttpResponse
-from meshq.core.journal import THEN, Sent, Tried, shown_request
+from meshq.core.journal import THEN, Sent, Tried, When, shown_request
 from meshq.core.message import Request
 from meshq.core.names import BadName, Version, check_event, check_service
 from meshq.core.redaction import LARGEST, shown_body, shown_fields, shown_text
@@ -152,8 +152,8 @@ def _part(headers: Headers, body: bytes | None) -> Payload:
     return Payload(headers, body if size <= LARGEST else None, size)
 
 
-def shown(seen: Seen, when: Callable[[float], int]) -> dict[str, Any]:
-    """The message as JSON. `when` converts monotonic time to mesh time."""
+def shown(seen: Seen, when: When) -> dict[str, Any]:
+    """The message as JSON."""
     entry, at = seen.entry, when(seen.entry.at)
     found: dict[str, Any] = {
         "id": entry.id,

@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import sha256
 from hmac import digest
-from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
 from meshq.core.call import MAX_CALLBACK
 from meshq.core.errors import Code
+from meshq.core.hosts import is_address
 from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, header, is_path
 from meshq.core.message import Request
 from meshq.core.sizes import Memory
@@ -73,11 +73,8 @@ def read_url(text: bytes) -> Url:
 def read_allowed(text: str) -> Url:
     """Parses a URL under `callbacks` in the file. Raises ValueError."""
     url = read_url(text.encode())
-    if not url.secure:
-        try:
-            ip_address(url.host.strip("[]"))
-        except ValueError:
-            raise ValueError("give https, or an address in place of the name") from None
+    if not url.secure and not is_address(url.host.strip("[]")):
+        raise ValueError("give https, or an address in place of the name")
     if b"?" in url.target or normal_path(url.target) != url.target:
         raise ValueError("give a plain path, without a query")
     return url

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Failed, HttpRequest, HttpResponse, as_json, header
-from meshq.core.journal import Journal, Sent, Tried
+from meshq.core.journal import Journal, Sent, Tried, When, in_mesh_time
 from meshq.core.message import Request, is_id
 from meshq.core.tap import SECONDS, Tap, is_permitted, read_wanted, shown
 from meshq.messaging.waited import WaitedCalls
@@ -76,25 +76,25 @@ class TraceApi:
 
     async def _answer(self, ident: str) -> HttpResponse:
         steps: list[dict[str, Any]] = []
-        for some in self.journal.look(ident, self.clock.monotonic(), self.clock.mesh_ms()):
+        when = in_mesh_time(self.clock.monotonic(), self.clock.mesh_ms())
+        for some in self.journal.look(ident, when):
             steps += some
             await asyncio.sleep(0)  # lets messages be handled in between
-        steps += self._now(ident)
+        steps += self._now(ident, when)
         if len(ident) == OF_DURABLE_CALLS:
             steps += await self._recorded(ident)
         return as_json(steps)
 
-    def _now(self, ident: str) -> Iterator[dict[str, Any]]:
+    def _now(self, ident: str, when: When) -> Iterator[dict[str, Any]]:
         """The message's present step in this sidecar, if the message is here."""
         for waiting in self.waited.find(ident):
-            at = self._when(waiting.since)
-            yield {"id": waiting.id, "step": "waited-for", "at": at, "topic": waiting.route.topic}
+            yield {"id": waiting.id, "step": "waited-for", "at": when(waiting.since), "topic": waiting.route.topic}
         for handling in self.handling:
             for job, started in handling.find(ident):
                 yield {
                     "id": job.request.id,
                     "step": "at-app" if started else "fetched",
-                    "at": self._when(job.since if started else job.received),
+                    "at": when(job.since if started else job.received),
                     "topic": job.source.topic,
                     "attempt": job.request.attempt,
                 }
@@ -107,9 +107,6 @@ class TraceApi:
             return []
         status = header(found.headers, b"meshq-request-status")
         return [] if status is None else [{"id": ident, "step": "record", "at": 0, **_said(found, status.decode())}]
-
-    def _when(self, at: float) -> int:
-        return int(self.clock.mesh_ms() - (self.clock.monotonic() - at) * 1000)
 
 
 def _said(found: HttpResponse, status: str) -> dict[str, Any]:
@@ -175,9 +172,9 @@ class TapApi:
                 self._journal.listeners.append(self._see)
             logger.info("an operator taps the messages of this instance%s", ", with bodies" if wanted.payload else "")
         seen, left_out = tap.take(now)
-        now_ms, messages = self._clock.mesh_ms(), []
+        when, messages = in_mesh_time(now, self._clock.mesh_ms()), []
         for each in seen:
-            messages.append(shown(each, lambda at: int(now_ms - (now - at) * 1000)))
+            messages.append(shown(each, when))
             await asyncio.sleep(0)  # lets messages be handled in between: a body takes milliseconds
         return as_json({"messages": messages, "leftOut": left_out})
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshq.core import dead, topology
-from meshq.core.delivery import Bury, safe_to_repeat
+from meshq.core.delivery import Bury, expired, safe_to_repeat
 from meshq.core.errors import Problem
 from meshq.core.message import (
     CONTENT_TYPE,
@@ -371,10 +371,10 @@ def give_back(broker: Broker, topic: str, delivery: Delivery, copy: Request) -> 
     call that must not be repeated is refused with that flag; the copy also carries the counts of attempts. `copy` is
     the call with the time that it has left. If nothing can be published now, a call that is safe to repeat is requeued;
     for any other this returns False. A call whose time is over ends here."""
-    if copy.left_ms is not None and copy.left_ms <= 0:
+    if expired(copy.left_ms):
         delivery.ack()
         return True
-    key = topology.key_key(topic, topology.partition_of(copy.key)) if copy.key else topology.call_key(topic)
+    key = topology.call_destination(topic, copy.key).key
     body = encode_request(copy)
     publication = Publication(topology.CALLS, key, body, copy.id, "call", delivery.reply_to, copy.left_ms)
     if broker.send(publication):
