@@ -192,6 +192,8 @@ class MirrorRef(StrictModel):
 
 
 class RequestMirror(StrictModel):
+    """A mirror gets copies of requests. Its answers are discarded."""
+
     backend_ref: Annotated[MirrorRef, _given_as("name")]
     percent: Annotated[int, Field(ge=0, le=100)] | None = None
     fraction: Fraction | None = None

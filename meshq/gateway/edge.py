@@ -162,9 +162,9 @@ class Edge:
             call = call._replace(durable=Durable(callback=callback), deadline_ms=deadline_ms)
         elif timeout_ms is not None:
             call = call._replace(timeout_ms=timeout_ms)
-        for copies in rule.copies:
-            if random.random() < copies.share:
-                self._caller.copy(call._replace(address=copies.address))
+        for mirror in rule.mirrors:
+            if random.random() < mirror.share:
+                self._caller.copy(call._replace(address=mirror.backend_ref.name))
         needed = request.headers if rule.durable or rule.cors is not None else []
         forwarded = _Forwarded(self, exchange, rule, backend, held, owner, needed)
         exchange.forget_request()

@@ -62,14 +62,6 @@ class Backend:
     response: HeaderChange
 
 
-@dataclass(frozen=True, slots=True)
-class MirrorTo:
-    """A mirror, which gets copies of requests. Its answers are discarded."""
-
-    address: Address
-    share: float
-
-
 class PreparedRule:
     """Without a `guard`, everybody may use the rule."""
 
@@ -85,8 +77,7 @@ class PreparedRule:
         self.rewrite = next((each.url_rewrite for each in rule.filters if each.url_rewrite), None)
         cors = next((each.cors for each in rule.filters if each.cors), None)
         self.cors = None if cors is None else PreparedCors(cors)
-        mirrors = (each.request_mirror for each in rule.filters)
-        self.copies = tuple(MirrorTo(each.backend_ref.name, each.share) for each in mirrors if each is not None)
+        self.mirrors = [each.request_mirror for each in rule.filters if each.request_mirror]
         weighted = [each for each in rule.backend_refs or () if each.weight]
         self._backends = [
             None if each.name is None else Backend(each.name, *_changes(each.filters)) for each in weighted

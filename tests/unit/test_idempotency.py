@@ -268,7 +268,7 @@ def test_the_first_handles_it_and_a_repeat_gets_its_answer() -> None:
     async def story(world: World) -> None:
         await world.finish(world.first, await world.claim(world.first))
         repeat = await world.ask(world.second, PAY._replace(id="m2"))
-        assert repeat == Answer(OK, "orders/2.1.0/i-1", "m1")
+        assert repeat == Answer(OK, "orders/2.1.0/i-1")
         assert world.metrics.events == {"key_repeated": 1}
 
     run(story)
@@ -299,7 +299,7 @@ def test_one_message_that_comes_twice_waits_for_itself() -> None:
         await settle()
         assert not verdicts.seen
         await world.finish(world.first, token)
-        assert await verdicts.count(1) == [Answer(OK, "orders/2.1.0/i-1", "m1")]
+        assert await verdicts.count(1) == [Answer(OK, "orders/2.1.0/i-1")]
 
     run(story)
 

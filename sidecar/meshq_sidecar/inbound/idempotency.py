@@ -65,8 +65,7 @@ class Handle(NamedTuple):
 
 class Answer(NamedTuple):
     response: HttpResponse
-    served_by: str = ""
-    ident: str = ""
+    served_by: str
 
 
 Verdict = Handle | Answer | Problem
@@ -80,15 +79,12 @@ class OncePerKey:
     """`owner` is this instance, <service>/<version>/<instance>. `lease` is in seconds: the app's timeout and
     LEASE_MARGIN."""
 
-    def __init__(
-        self, store: Store, clock: Clock, metrics: Metrics, owner: str, lease: float, window: float = WINDOW
-    ) -> None:
+    def __init__(self, store: Store, clock: Clock, metrics: Metrics, owner: str, lease: float) -> None:
         self._store = store
         self._clock = clock
         self._metrics = metrics
         self._owner = owner
         self._lease = lease
-        self._window = window
         # Each message claims under its own name, because two messages of this process can have the same key.
         self._claims = (f"{owner}/{uuid4().hex[:8]}-{n}" for n in count(1))
         self._held: set[Token] = set()
@@ -137,7 +133,7 @@ class OncePerKey:
         answer = b""
         if isinstance(outcome, HttpResponse):
             answer = encode_answer(token.asked_with, token.ident, outcome, self._owner, token.attempt)
-        done = partial(self._store.done, token.key, token.owner, answer, status, self._window)
+        done = partial(self._store.done, token.key, token.owner, answer, status, WINDOW)
         self._settle(token, done, then)
 
     def release(self, token: Token, then: Callable[[], None] = lambda: None, left: str = "") -> None:
@@ -210,7 +206,7 @@ class OncePerKey:
             return not_kept(
                 "this key was handled; the stored answer belongs to other credentials (Authorization, Cookie)"
             )
-        return Answer(HttpResponse(first.status, first.headers, first.body), first.served_by, first.id)
+        return Answer(HttpResponse(first.status, first.headers, first.body), first.served_by)
 
     async def _renew(self) -> None:
         try:

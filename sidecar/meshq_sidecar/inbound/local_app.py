@@ -30,13 +30,13 @@ TOGETHER = 0.1
 """Seconds within which all connections of a dead process are found broken, on a busy machine too."""
 
 
+@dataclass
 class BreakOff:
-    def __init__(self, at: float, there: int) -> None:
-        self.at = at
-        self.there = there
-        """Requests that were at the app."""
-        self.cut_off = 0
-        """How many of those requests this break ended."""
+    at: float
+    there: int
+    """Requests that were at the app."""
+    cut_off: int = 0
+    """How many of those requests this break ended."""
 
     @property
     def of_many(self) -> bool:

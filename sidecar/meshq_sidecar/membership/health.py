@@ -2,13 +2,10 @@
 connection. An app that answers its probe with 429 is well, but gets less work."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from meshq.tasks import happens
-
-logger = logging.getLogger(__name__)
 
 
 class Probed(NamedTuple):

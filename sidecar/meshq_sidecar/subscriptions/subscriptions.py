@@ -6,7 +6,6 @@ that the app made by the API lasts as long as this sidecar; its queue stays, so 
 subscribes again."""
 
 import asyncio
-import logging
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -26,8 +25,6 @@ from meshq.tasks import Tasks, in_time
 from meshq_sidecar.inbound.consuming import DurableQueues
 from meshq_sidecar.inbound.received import Source
 from meshq_sidecar.subscriptions.replay import Copier, TellCopied, replay_of
-
-logger = logging.getLogger(__name__)
 
 MAX_SUBSCRIPTIONS = 200
 WITHIN = 10.0
