@@ -1,6 +1,9 @@
 """What lies in the queues of a major that has ended goes to the current one, if it named no version."""
 
 import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
 
 from meshq.adapters.clock import SystemClock
 from meshq.core import topology
@@ -87,3 +90,15 @@ def test_one_instance_of_the_current_major_looks() -> None:
         left = EndedMajors(None, SystemClock(), Identity("orders", VERSION, instance))  # type: ignore[arg-type]
         left.see(PICTURE)
         assert left._ended == ended
+
+
+async def test_a_confirm_may_come_after_the_sidecar_stopped() -> None:
+    confirms: list[Callable[[Published], None]] = []
+    broker: Any = SimpleNamespace(publish=lambda publication, done: confirms.append(done))
+    delivery: Any = SimpleNamespace(reply_to="", priority=None)
+    left = EndedMajors(broker, SystemClock(), Identity("orders", VERSION, "i-1"))
+    moving = asyncio.create_task(left._publish(Request("m", "POST", b"/a", [], b"x", "shop"), NEW, delivery))
+    await asyncio.sleep(0)
+    moving.cancel()
+    confirms[0](Published.CONFIRMED)  # a broker's callback must not raise
+    await asyncio.wait([moving])

@@ -8,6 +8,7 @@ periodically."""
 import asyncio
 import logging
 from collections.abc import Iterator
+from functools import partial
 
 from meshq.core import topology
 from meshq.core.current import AWAY, current_major, shares
@@ -17,7 +18,7 @@ from meshq.core.message import DecodeError, Request, encode_request
 from meshq.core.names import topic
 from meshq.core.topology import work_destination
 from meshq.ports import Broker, BrokerAway, Clock, Delivery, Publication, Published
-from meshq.tasks import happens
+from meshq.tasks import happens, settle
 from meshq_sidecar.inbound.received import Identity, Source, asked, read, sender_of, shared
 from meshq_sidecar.inbound.settling import give_back
 
@@ -137,7 +138,7 @@ class EndedMajors:
             place.exchange, place.key, encode_request(request), request.id, "call", delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
-        self._broker.publish(made, fate.set_result)
+        self._broker.publish(made, partial(settle, fate))
         if await fate is not Published.CONFIRMED:
             return False
         delivery.ack()
