@@ -1,10 +1,11 @@
 """What every test may ask for. Servers start when the first test asks, once a session, and are gone with it; see
 tests/servers/ for where they come from."""
 
+import gc
 import os
 import signal
 import warnings
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -70,6 +71,18 @@ def pytest_report_header() -> list[str]:
     if absent := programs.missing():
         said.append(f"not here, so apps and clients of theirs are left out: {', '.join(absent)}")
     return said
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """The 10,000 tests and their modules stay to the end. The garbage collector would look at them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -88,7 +88,7 @@ class Runner:
         """End the run, as with Ctrl-C. The second call ends it at once."""
         self._signals += 1
         self._over.set()
-        if self._signals > 1 and self._patience is not None:
+        if self._signals > 1 and self._patience is not None and not self._patience.expired():
             self._patience.reschedule(asyncio.get_running_loop().time())
 
     async def _start(self, stack: AsyncExitStack) -> None:
@@ -231,6 +231,7 @@ class Runner:
         try:
             async with asyncio.timeout(DRAIN_SECONDS if self._signals < 2 else 0) as self._patience:
                 await self._gently()
+            self._patience = None  # a finished timeout cannot be rescheduled
         except TimeoutError:
             if self._signals < 2:
                 running = [replica.label for replica in self._replicas.all if replica.app.pid is not None]

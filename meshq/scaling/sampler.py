@@ -241,8 +241,8 @@ class Sampler:
                     await self._agreeing.tell(self._table.answers())
 
     def _policy(self, topic: Topic) -> ScalingPolicy:
-        policy = self.picture.policies.get(topic.service)
-        if policy is not None and policy.scale is not None:
+        policy = self.picture.policy_of(topic.service)
+        if policy.scale is not None:
             return policy.scale.of(topic.major)
         return self.own_policy(topic) or ScalingPolicy()
 

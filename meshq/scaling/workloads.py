@@ -34,8 +34,7 @@ def topics(picture: Snapshot) -> list[Topic]:
     """One topic for each major version of each service, sorted by name."""
     found: list[Topic] = []
     for name, service in sorted(picture.services.items()):
-        policy = picture.policies.get(name)
-        found += _of_service(service, None if policy is None else policy.current)
+        found += _of_service(service, picture.policy_of(name).current)
     return found
 
 
@@ -91,8 +90,8 @@ def wholes(picture: Snapshot, topics: Sequence[Topic]) -> list[Whole]:
 
 
 def _whole(picture: Snapshot, name: str, topics: list[Topic]) -> Whole:
-    service, policy = picture.services[name], picture.policies.get(name)
-    current = current_major(service, None if policy is None else policy.current)
+    service = picture.services[name]
+    current = current_major(service, picture.policy_of(name).current)
     together = replacing(service, current)
     parts = [topic for topic in topics if topic.major in together]
     (first,) = (topic for topic in parts if topic.major == current)

@@ -12,7 +12,6 @@ RabbitMQ 3 lets clients forge the list of queues that a message has been in (`x-
 exchange of its own that leads into the delay queues. RabbitMQ 4 accepts no forged list."""
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -28,8 +27,6 @@ from meshq.core.subscriptions import Offset
 from meshq.core.topology import CONSUMER, DELAY, holds_calls, shared
 from meshq.ports import Delivery
 from meshq.tasks import settle
-
-logger = logging.getLogger(__name__)
 
 
 class Receiver(Protocol):
