@@ -1,6 +1,8 @@
 """Where a request that leaves the mesh never goes, whatever name led there."""
 
 import asyncio
+import errno
+import socket
 
 import pytest
 
@@ -33,6 +35,20 @@ def test_nor_to_an_address_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(passthrough, "is_forbidden", lambda _: False)  # the only address that there is everywhere
     assert isinstance(asyncio.run(passthrough._resolve("127.0.0.1", 80)), Problem)
     assert asyncio.run(passthrough._resolve("192.0.2.1", 80)) == "192.0.2.1"
+
+
+def test_a_host_is_refused_if_there_is_no_socket_to_check_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_socket(*_: object) -> None:
+        raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+
+    async def resolve() -> str | Problem:
+        with monkeypatch.context() as patched:
+            patched.setattr(socket, "socket", no_socket)
+            return await passthrough._resolve("192.0.2.1", 80)
+
+    found = asyncio.run(resolve())
+    assert isinstance(found, Problem)
+    assert "Address family not supported" in found.detail
 
 
 def test_a_host_of_the_cluster_answers_or_refuses(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -119,7 +119,11 @@ async def _resolve(host: str, port: int) -> str | Problem:
     except OSError as error:
         return Problem(Code.BAD_GATEWAY, f"{host} is unknown: {error.strerror or error}")
     ip = str(found[0][4][0])
-    if is_forbidden(ip) or _is_ours(ip):
+    try:
+        forbidden = is_forbidden(ip) or _is_ours(ip)
+    except OSError as error:  # no IPv6 here, or too many open files
+        return Problem(Code.BAD_GATEWAY, f"{host} is {ip}, which the sidecar cannot reach: {error.strerror}")
+    if forbidden:
         return Problem(
             Code.MISDIRECTED,
             f"{host} is {ip}, an address of this machine or its network, to which the sidecar never connects",
