@@ -260,7 +260,8 @@ def test_metrics_have_their_names_and_no_path(world: World) -> None:
     for _ in range(3):
         assert world.shop.call("orders@1", "/secret/path/4711", "POST").status == 200
     calling, called = world.shop.metrics(), world.old.sidecar.metrics()
-    assert "4711" not in calling + called
+    assert "secret" not in calling + called
+    assert "/4711" not in calling + called  # the digits alone may be in a figure
     assert world.shop.metric("outbound_requests_total", service="orders", code="200") >= 3
     assert world.shop.metric("outbound_request_seconds_count", service="orders") >= 3
     assert world.old.sidecar.metric("inbound_requests_total", topic="orders.v1", code="200") >= 3
