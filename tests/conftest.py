@@ -7,10 +7,12 @@ import signal
 import warnings
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
+from typing import Any
 
 import pytest
 import uvloop
 from hypothesis import settings
+from xdist.scheduler import LoadFileScheduling
 
 from tests.compat import programs
 from tests.servers import find, kubernetes, redis_sets
@@ -96,6 +98,31 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=found)
         gone = set(found)
         items[:] = [item for item in items if item not in gone]
+    if hasattr(config, "workerinput") and not find.LONG:  # a process of -n
+        _mix_waiting_and_computing(items)
+
+
+def _mix_waiting_and_computing(items: list[pytest.Item]) -> None:
+    """Contract tests mostly wait for servers, and unit tests only compute. Side by side they keep the processors busy."""
+    files = list(dict.fromkeys(item.path for item in items))
+    place = dict.fromkeys(files, -1.0)  # other folders first
+    for folder, done_at in (("contract", 0.6), ("unit", 1.0)):  # the short unit files come last
+        own = [file for file in files if file.parent.name == folder]
+        place |= {file: done_at * number / len(own) for number, file in enumerate(own)}
+    items.sort(key=lambda item: place[item.path])
+
+
+class _ByFile(LoadFileScheduling):
+    """One process of -n runs all files about Kubernetes, so that one API server is started."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        file = nodeid.partition("::")[0]
+        return "kubernetes" if "kube" in file and file.startswith(("tests/contract", "tests/e2e")) else file
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileScheduling | None:
+    return _ByFile(config, log) if config.getoption("dist") == "loadfile" else None
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
