@@ -13,6 +13,7 @@ import pytest
 
 from meshq.adapters.http.client import Client
 from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
+from tests.doubles import until
 from tests.http_tools import LOOPS, PATIENCE, Peer, echo, serving, within
 
 GET = HttpRequest(b"GET", b"/", [(b"Host", b"app")], None)
@@ -553,6 +554,36 @@ def test_what_broke_a_kept_connection_may_have_begun_though_the_app_is_gone_now(
         await peer.request()
         listening.close()
         peer.reset()
+        failed = await within(second)
+        assert isinstance(failed, Failed)
+        assert (failed.failure, failed.begun) == (Failure.BROKEN, 1)
+        await client.close()
+
+    run(scene())
+
+
+def test_an_app_that_dies_and_closes_its_listener_last_has_begun_the_request_once(
+    run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.adapters.http.client.TURN", PATIENCE)
+
+    async def scene() -> None:
+        loop = asyncio.get_running_loop()
+        listening = socket.create_server(("127.0.0.1", 0))
+        listening.setblocking(False)
+        client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000, idle_timeout=60.0)
+        first, _ = ask(client, GET)
+        accepted, _ = await within(loop.sock_accept(listening))
+        peer = Peer(*await asyncio.open_connection(sock=accepted))
+        await peer.request()
+        peer.send(OK)
+        await within(first)
+        second, _ = ask(client, GET)
+        await peer.request()
+        (kept,) = client._open
+        peer.reset()
+        await until(lambda: client._open - {kept})  # the kernel has made the next connection
+        listening.close()
         failed = await within(second)
         assert isinstance(failed, Failed)
         assert (failed.failure, failed.begun) == (Failure.BROKEN, 1)

@@ -38,6 +38,7 @@ TURN = 0.1
 """Seconds without an answer after which the client checks whether the app has accepted a new connection. A
 single-threaded server serves one connection until it ends, and all others wait. If the app is such a server, no
 connection is kept longer than this."""
+_ASK_AGAIN = 0.002
 BRIEF = 60.0
 """Seconds for which the client keeps treating the app as such a server."""
 TRY_MORE, SELDOM = 0.2, 5.0
@@ -162,6 +163,12 @@ class _Connection(asyncio.Protocol):
     def accepted(self) -> bool | None:
         """Whether the app has accepted the connection; None if that is unknown."""
         return self.reused or self.reader.begun or accepted(self._transport.get_extra_info("socket"))
+
+    async def until_accepted(self) -> None:
+        """Returns after TURN at the latest: some servers accept only when a request has come."""
+        end = self._now() + TURN
+        while self.usable and not self.accepted and self._now() < end:  # noqa: ASYNC110 - the kernel gives no event
+            await asyncio.sleep(_ASK_AGAIN)
 
     def send(self, call: _Call) -> None:
         self._call = call
@@ -370,6 +377,12 @@ class Client:
                 _, connection = await self._place.connect(
                     lambda: _Connection(self, self._max_response, self._max_header)
                 )
+            if connection.usable:
+                self._open.add(connection)
+            if call.sent:
+                # A dying process closes its sockets one by one. If it still listens, it would seem to get the request
+                # a second time, and the request would take the blame.
+                await connection.until_accepted()
         except OSError as error:
             why = error.strerror or error
             call.fail(Failure.REFUSED, f"cannot connect to the app on port {self._place.port}: {why}")
@@ -378,9 +391,7 @@ class Client:
             self._connecting.discard(call)
         if not connection.usable:
             call.fail(Failure.REFUSED, "the app closed the connection as soon as it was made")
-            return
-        self._open.add(connection)
-        if call.done is None:
+        elif call.done is None:
             connection.close()  # another call may have taken its slot by now
         else:
             connection.send(call)
