@@ -7,6 +7,8 @@ import signal
 import warnings
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
+from itertools import groupby
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -103,12 +105,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _mix_waiting_and_computing(items: list[pytest.Item]) -> None:
-    """Contract tests mostly wait for servers, and unit tests only compute. Side by side they keep the processors busy."""
-    files = list(dict.fromkeys(item.path for item in items))
-    place = dict.fromkeys(files, -1.0)  # other folders first
-    for folder, done_at in (("contract", 0.6), ("unit", 1.0)):  # the short unit files come last
-        own = [file for file in files if file.parent.name == folder]
-        place |= {file: done_at * number / len(own) for number, file in enumerate(own)}
+    """Contract tests mostly wait for servers, and others compute. Side by side they keep the processors busy."""
+    place: dict[Path, float] = {}
+    for folder, in_it in groupby(dict.fromkeys(item.path for item in items), lambda file: file.parent.name):
+        files = list(in_it)
+        share = 1.0 if folder == "unit" else 0.4  # short files come last, so that all processes end together
+        place |= {file: share * number / len(files) for number, file in enumerate(files)}
     items.sort(key=lambda item: place[item.path])
 
 
