@@ -88,7 +88,7 @@ test: $(ready) need-servers need-node need-dig  ## every promise once; finds or 
 # The browser runs apart: a container that starts or ends changes the machine's addresses, and Chromium then drops its requests,
 # also those to localhost (ERR_NETWORK_CHANGED). pytest ends with 5 if ARGS chooses no test.
 test-all: $(ready) need-servers need-node need-dig need-browser  ## what `make test` leaves out: a browser, other brokers, containers, what takes long
-	@MESHQ_TEST_LONG=1 $(pytest) tests/e2e -m browser $(ARGS) || test $$? = 5
+	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
 	@MESHQ_TEST_LONG=1 $(side-by-side) -m "(long or docker) and not browser" $(ARGS)
 
 unit: $(ready) need-node  ## only what needs no servers

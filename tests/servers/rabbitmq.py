@@ -278,6 +278,8 @@ raft.wal_max_size_bytes = 16777216
             "HOME": str(self.folder.parent),  # the Erlang cookie, one for the cluster
             "ERL_EPMD_PORT": str(epmd_port),
             "ERL_EPMD_ADDRESS": LOOPBACK,
+            # No busy waiting, also in rabbitmqctl and in the helpers of a start: on a busy machine it makes seconds into minutes.
+            "ERL_AFLAGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
             "RABBITMQ_NODENAME": self.name,
             "RABBITMQ_DIST_PORT": str(distribution_port),
             "RABBITMQ_CONF_ENV_FILE": "/dev/null",
@@ -323,7 +325,9 @@ raft.wal_max_size_bytes = 16777216
 
     def ctl(self, *arguments: str) -> str:
         command = [str(self._script.with_name("rabbitmqctl")), "--node", self.name, *arguments]
-        done = subprocess.run(command, env=self._env, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(
+            command, env=self._env, capture_output=True, text=True, timeout=START_TIMEOUT, check=False
+        )
         if done.returncode:
             raise RuntimeError(f"rabbitmqctl {' '.join(arguments)}: {done.stdout}{done.stderr}")
         return done.stdout
