@@ -235,6 +235,22 @@ def test_an_app_that_takes_long_is_not_taken_for_quick_while_it_ends_nothing() -
     assert inbound.told == [2]
 
 
+@pytest.mark.parametrize(("ended", "prefetch"), [(2 * MOST, DURABLE), (1, MOST)])
+def test_an_app_that_ends_many_at_once_is_known_to_be_quick_before_a_second_is_over(ended: int, prefetch: int) -> None:
+    async def test(world: World) -> None:
+        app, work = local(MOST), Told()
+        capacity = Capacity(app, Told(), work, MOST, ManualClock(), Intake(64 * 2**20, 1))
+        app.gate.enter()
+        watching = asyncio.get_running_loop().create_task(capacity.watch())
+        for _ in range(ended):
+            app.counts.took(TOPIC, 0.001)
+        await pass_time(0.2)
+        assert [MOST, *work.told][-1] == prefetch
+        watching.cancel()
+
+    story(test)
+
+
 def test_time_without_messages_says_nothing_of_how_long_the_app_takes() -> None:
     async def test(world: World) -> None:
         one = world.one

@@ -63,6 +63,8 @@ AHEAD_SECONDS = 1.0
 LONG = 10.0
 """If the app takes this many seconds for a message, nothing is fetched ahead."""
 LOOK_EVERY = 1.0
+GLANCES = 16
+"""How often, before the first look, the sidecar checks whether the app is quick."""
 SLOWLY = 0.8
 """The estimated duration of a message falls by at most this factor per second, so one quick message changes little."""
 
@@ -131,8 +133,16 @@ class Capacity:
                 self._gate.used.clear()
                 await self._gate.used.wait()
                 self._moved = self._clock.monotonic()
-            await asyncio.sleep(LOOK_EVERY)
+            await (self._until_known() if self._seconds is None else asyncio.sleep(LOOK_EVERY))
             self.look()
+
+    async def _until_known(self) -> None:
+        """Waits for the first look, which comes early for a quick app: until then nothing is fetched ahead, and the
+        app is mostly idle."""
+        for _ in range(GLANCES):
+            await asyncio.sleep(LOOK_EVERY / GLANCES)
+            if self._counts.total[1] - self._handled >= 2 * self._most:
+                return
 
     def look(self) -> None:
         """Measure the app, and return messages that have waited here too long."""
