@@ -1,6 +1,7 @@
 """The program `meshq-sidecar`: one sidecar, with its settings from the environment, until SIGTERM. `meshq-sidecar
 drain` and `meshq-sidecar wait` talk to a running sidecar."""
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -32,6 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 return hooks.drain(settings) if words == ["drain"] else hooks.wait(settings)
             except OSError as error:
                 sys.exit(f"meshq-sidecar {words[0]}: the sidecar does not answer: {error}")
+        gc.disable()  # imports make little garbage; `run` turns the collector on again
         from meshq_sidecar.program import run  # imported late, so that a wrong setting is reported at once
 
     sys.exit(run(settings))

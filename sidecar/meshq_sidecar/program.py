@@ -6,7 +6,8 @@ import gc
 import logging
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 import uvloop
@@ -53,13 +54,28 @@ class Make(Protocol):
 def run(settings: Settings, make: Make = Sidecar, name: str = "meshq-sidecar") -> int:
     """Returns the exit code."""
     logs.configure(settings.log_level, settings.log_format)
-    # Modules and constants stay for ever. Without `freeze` the collector would look at them again and again, because
-    # each message makes more containers than it frees before its reply comes.
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(10_000, 20, 50)
     _return_large_blocks()
     return uvloop.run(_run(settings, make, name))
+
+
+@contextmanager
+def _without_opentelemetry() -> Iterator[None]:
+    """If redis-py finds OpenTelemetry, it loads the SDK for metrics, which meshq never uses. That costs 3 MB and a
+    tenth of the start."""
+    loaded = sys.modules.setdefault("opentelemetry", None)  # type: ignore[arg-type]  # None makes an import fail
+    try:
+        yield
+    finally:
+        if not loaded:
+            del sys.modules["opentelemetry"]
+
+
+def _collect_only_new_objects() -> None:
+    """Modules and constants stay for ever. Without `freeze` the collector would look at them again and again, because
+    each message makes more containers than it frees before its reply comes."""
+    gc.freeze()
+    gc.set_threshold(10_000, 20, 50)
+    gc.enable()
 
 
 def _return_large_blocks() -> None:
@@ -86,12 +102,14 @@ async def _run(settings: Settings, make: Make, name: str) -> int:
         at_broker = renewed(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
         at_registry = renewed(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
         broker = choose.broker(settings.broker_url, client, settings.service, clock, tls, at_broker)
-        registry = choose.registry(settings.registry_url, settings.mesh, clock, tls, at_registry)
+        with _without_opentelemetry():
+            registry = choose.registry(settings.registry_url, settings.mesh, clock, tls, at_registry)
         store = choose.store(settings.registry_url, settings.mesh, clock, tls, at_registry)
         server = make(settings, broker, registry, store, clock, spans=spans_of(settings, clock))
     except (ValueError, OSError, Unusable) as error:
         print(f"{name}: {error}", file=sys.stderr)
         return EXIT_BAD_SETTINGS
+    _collect_only_new_objects()
     try:
         await server.start()
     except (PortTaken, ClusterFault) as fault:

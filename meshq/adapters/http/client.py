@@ -7,7 +7,8 @@ connection just as a request was written to it, the app has most likely not seen
 only idempotent methods are retried, once. Idle connections are closed sooner than apps close them, so this is rare.
 
 Requests are sent together in the next turn of the event loop. Waking the app with a write costs more than all the rest
-of a request, and further writes to an app that is awake are much cheaper."""
+of a request, and further writes to an app that is awake are much cheaper. Answers are handed on together too: code that
+runs for many messages in a row stays in the processor's caches, which a read from a socket in between would spoil."""
 
 import asyncio
 import ssl
@@ -29,7 +30,7 @@ from meshq.core.http import (
     is_method,
     is_target,
 )
-from meshq.tasks import Tasks, nothing
+from meshq.tasks import Tasks, guarded, nothing
 
 _REPEATABLE = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_SECONDS = 5.0
@@ -103,13 +104,18 @@ class _Call:
     """The number of connections that carried the request."""
     timer: asyncio.TimerHandle | None = None
 
+    def detach(self) -> None:
+        """From now on neither a timeout nor a cancellation closes the call's connection."""
+        if self.timer is not None:
+            self.timer.cancel()
+        self.timer = self.connection = None
+
     def finish(self, outcome: HttpResponse | Failed) -> None:
         done, self.done = self.done, None
         if done is None:
             return
         if self.timer is not None:
-            self.timer.cancel()
-        self.connection = None
+            self.detach()
         if self.sent and isinstance(outcome, Failed):
             failure = Failure.BROKEN if outcome.failure is Failure.REFUSED else outcome.failure
             outcome = outcome._replace(failure=failure, begun=self.sent)
@@ -229,7 +235,6 @@ class _Connection(asyncio.Protocol):
         outcome = self.reader.take()
         assert call is not None
         assert outcome is not None
-        self._client.answers += 1
         unsent = self._transport.get_write_buffer_size()
         reusable = self.reader.reusable and not (call.large or call.logs_in or _asks_to_log_in(outcome))
         if reusable and not unsent and not self._transport.is_closing():
@@ -237,7 +242,7 @@ class _Connection(asyncio.Protocol):
             self._client.keep(self, self.reader.idle_seconds, self._now())
         else:
             self.close()
-        call.finish(outcome)
+        self._client.hand_on(call, outcome)
 
     @property
     def usable(self) -> bool:
@@ -305,6 +310,8 @@ class Client:
         self._trier: asyncio.TimerHandle | None = None
         self._due: list[_Call] = []
         """The calls to send in the next turn of the event loop."""
+        self._answered: list[tuple[_Call, HttpResponse | Failed]] = []
+        """The calls to finish in that turn."""
         self._connecting: set[_Call] = set()
         self._tasks = Tasks()
         self._sweeper: asyncio.TimerHandle | None = None
@@ -325,6 +332,19 @@ class Client:
             loop.call_soon(self._send_due, loop)
         self._due.append(call)
         return call.cancel
+
+    def hand_on(self, call: _Call, outcome: HttpResponse | Failed) -> None:
+        """The app has answered. The call's connection may carry another call before this one finishes."""
+        self.answers += 1
+        call.detach()
+        if not self._answered:
+            asyncio.get_running_loop().call_soon(self._finish_answered)
+        self._answered.append((call, outcome))
+
+    def _finish_answered(self) -> None:
+        answered, self._answered = self._answered, []
+        for call, outcome in answered:
+            guarded(call.finish, outcome)
 
     def _send_due(self, loop: asyncio.AbstractEventLoop) -> None:
         due, self._due = self._due, []
@@ -348,6 +368,7 @@ class Client:
     async def close(self) -> None:
         """Cancel all calls and close every connection."""
         self._closed = True
+        self._finish_answered()
         for call in (*self._due, *self._connecting):
             call.cancel()
         for connection in list(self._open):

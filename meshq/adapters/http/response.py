@@ -39,8 +39,8 @@ class _Stop(Exception):
 
 
 class ResponseReader:
-    """Reads the responses of one connection. Call `expect` before each request, then `feed` until there is an
-    `outcome`."""
+    """Reads the responses of one connection. Call `expect` before each request, `feed` until there is an `outcome`,
+    and then `take`."""
 
     def __init__(self, max_body: int, max_header: int) -> None:
         """Both in bytes. `max_header` covers the status line, all header fields, interim responses and trailers."""
@@ -61,12 +61,10 @@ class ResponseReader:
 
     def expect(self, method: bytes) -> None:
         """Prepare for the response to a request with this method."""
-        self.outcome = None
         self.begun = self.headers_complete = self.reusable = False
         self.idle_seconds = None
         self._head_only = method == b"HEAD"
         self._head_bytes = 0
-        self._clear()
 
     def take(self) -> HttpResponse | Failed | None:
         """Return the outcome and forget it. The parser and its callbacks refer to each other, so their data would stay
