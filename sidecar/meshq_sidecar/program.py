@@ -94,7 +94,6 @@ def _return_small_blocks() -> None:
 
 async def _run(settings: Settings, make: Make, name: str) -> int:
     stop = told_to_stop()
-    _return_small_blocks()
     clock = SystemClock()
     tls = (settings.tls_ca, settings.tls_cert, settings.tls_key)
     try:
@@ -110,6 +109,7 @@ async def _run(settings: Settings, make: Make, name: str) -> int:
         print(f"{name}: {error}", file=sys.stderr)
         return EXIT_BAD_SETTINGS
     _collect_only_new_objects()
+    _return_small_blocks()
     try:
         await server.start()
     except (PortTaken, ClusterFault) as fault:

@@ -145,6 +145,16 @@ async def test_no_more_than_prefetch_are_unsettled(rig: BrokerRig) -> None:
     assert bodies(inbox.seen) == [b"%d" % n for n in range(7)]
 
 
+async def test_one_acknowledgement_among_many_unsettled_makes_room(rig: BrokerRig) -> None:
+    client = await rig.connect()
+    await client.declare(queue(ORDERS))
+    inbox = Recorder[Delivery]()
+    client.subscribe(ORDERS, 200, inbox)
+    await published(client, *numbered(ORDERS, range(201)))
+    (await inbox.count(200))[0].ack()
+    assert (await inbox.count(201))[-1].body == b"200"
+
+
 async def test_settling_twice_is_settling_once(rig: BrokerRig) -> None:
     client = await rig.connect()
     await client.declare(queue(ORDERS))

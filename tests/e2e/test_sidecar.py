@@ -293,6 +293,13 @@ def test_the_local_api_says_who_is_there(world: World) -> None:
     assert self["topics"] == ["orders.v2"]
 
 
+def test_a_sidecar_without_traces_loads_nothing_of_opentelemetry(world: World) -> None:
+    sidecar = world.mesh.sidecar("lean", {"PYTHONPROFILEIMPORTTIME": "1"}).wait_ready()
+    loaded = {line.rpartition("|")[2].strip() for line in sidecar.output.splitlines()}
+    assert "redis.asyncio" in loaded
+    assert "opentelemetry.context" not in loaded
+
+
 def test_meshes_on_one_cluster_and_one_registry_are_apart(
     rabbitmq: Cluster, redis_url: str, vhost: str, world: World
 ) -> None:

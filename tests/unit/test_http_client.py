@@ -61,11 +61,11 @@ class App:
 
 
 @contextlib.asynccontextmanager
-async def app(script: Script, **options: Any) -> AsyncIterator[tuple[Client, App]]:
+async def app(script: Script, kind: type[Client] = Client, **options: Any) -> AsyncIterator[tuple[Client, App]]:
     """A client and the app that it asks."""
     played = App(script)
     listener = await asyncio.start_server(played, "127.0.0.1", 0)
-    client = Client("127.0.0.1", listener.sockets[0].getsockname()[1], **{"max_response": 1000, **options})
+    client = kind("127.0.0.1", listener.sockets[0].getsockname()[1], **{"max_response": 1000, **options})
     try:
         yield client, played
     finally:
@@ -744,6 +744,26 @@ def test_cancelling_after_the_answer_does_nothing(run) -> None:
             future, cancel = ask(client, GET)
             assert await within(future) == HttpResponse(200, [], b"ok")
             cancel()
+            assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
+            assert played.connections == 1
+
+    run(scene())
+
+
+def test_a_call_that_is_cancelled_between_its_answer_and_its_end_leaves_the_connection_alone(run) -> None:
+    """The connection may carry another call by then."""
+
+    class Cancelling(Client):
+        def hand_on(self, call: Any, outcome: HttpResponse | Failed) -> None:
+            super().hand_on(call, outcome)
+            if self.answers == 1:
+                call.cancel()
+
+    async def scene() -> None:
+        async with app(says(OK, OK), Cancelling, idle_timeout=60.0) as (client, played):
+            failed = await outcome(client, GET)
+            assert isinstance(failed, Failed)
+            assert failed.failure is Failure.CANCELLED
             assert await outcome(client, GET) == HttpResponse(200, [], b"ok")
             assert played.connections == 1
 

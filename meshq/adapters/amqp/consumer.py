@@ -131,6 +131,12 @@ QUIET = 0.25
 """No call is on its way after this many seconds without a new one, if the broker has answered a request in between."""
 GONE_WITHIN = LEAVES_WITHIN + QUIET + LAST_ACKS + 2.0
 """The most seconds until a responsive broker knows that a stopped consumer is gone."""
+PLENTY = 64
+"""A consumer lets acknowledgements wait for each other while it has this many unsettled messages, and half of its
+prefetch. A quorum queue writes each frame of acknowledgements to the disks of all its members, which costs as much as
+delivering 50 messages."""
+GATHER = 0.02
+"""The most seconds that an acknowledgement waits for others."""
 AGAIN_BYTES = 16 * 2**20
 """The most bytes of calls that are kept until their consumer is cancelled."""
 
@@ -223,6 +229,7 @@ class ChannelConsumer:
         if self._stopped or not self.live:
             return
         self._stopped = True
+        self._settling.flush()
         if holds_calls(self._queue):
             self._leaving = _Leaving(self._loop.time() + LEAVES_WITHIN, self._loop.create_future())
             self._leave()
@@ -283,7 +290,8 @@ class ChannelConsumer:
         if not self.live:
             return
         if not requeue:
-            self._settling.ack(tag)
+            has_work = self._outstanding >= max(PLENTY, self._prefetch // 2) and not self._stopped
+            self._settling.ack(tag, self._prefetch // 4 if has_work else 1)
         elif not (self._stopped and self._in_order):  # such a message would come back behind the others
             self._settling.requeue(tag)
         if self._early:
@@ -367,7 +375,7 @@ def _known(death: dict[str, object], own: str) -> bool:
 
 
 class AckBatcher:
-    """Collects the acknowledgements of one channel during a loop turn. One frame (`multiple`) acknowledges all settled
+    """Collects the acknowledgements of one channel. One frame (`multiple`) acknowledges all settled
     tags from the lowest up to the first gap; with quorum queues this more than doubles the speed. Tags beyond a gap get
     a frame each, so that one slow message does not hold up the others."""
 
@@ -379,11 +387,20 @@ class AckBatcher:
         self._settled: set[int] = set()
         """Settled tags above `_low`; `_unsent` has the acknowledgements that are not sent yet."""
         self._unsent: list[int] = []
+        self._due = False
+        """Whether the next turn of the loop sends them."""
+        self._timer: asyncio.TimerHandle | None = None
 
-    def ack(self, tag: int) -> None:
-        if not self._unsent:
-            asyncio.get_running_loop().call_soon(self.flush)
+    def ack(self, tag: int, together: int = 1) -> None:
+        """Send in the next turn once `together` acknowledgements are unsent, and after GATHER at the latest."""
         self._unsent.append(tag)
+        if self._due:
+            return
+        if len(self._unsent) >= together:
+            self._due = True
+            asyncio.get_running_loop().call_soon(self.flush)
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(GATHER, self.flush)
 
     def requeue(self, tag: int) -> None:
         # Send the earlier acknowledgements first: a later `multiple` would cover this tag.
@@ -393,7 +410,9 @@ class AckBatcher:
         self._advance()
 
     def flush(self) -> None:
-        unsent, self._unsent = self._unsent, []
+        if self._timer is not None:
+            self._timer.cancel()
+        unsent, self._unsent, self._due, self._timer = self._unsent, [], False, None
         if not unsent or not self._channel.inner.is_open:
             return
         fresh = set(unsent)
