@@ -328,7 +328,8 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self._conclude(job, outcome, self._after(job, outcome, cut_off=break_off.of_many))
 
     def _after(self, job: DurableJob, outcome: HttpResponse | Failed, *, cut_off: bool = False) -> Decision:
-        if isinstance(outcome, HttpResponse) and job.plain_reply_to:  # the client gets any answer, errors too
+        # A success needs no policy, and a client without meshq gets any answer, errors too.
+        if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.plain_reply_to):
             return Done(outcome)
         return self._judge(job, outcome, cut_off=cut_off)
 
