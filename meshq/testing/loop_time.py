@@ -169,6 +169,10 @@ class LoopTime:
         return min((each.when() for each in timers), default=None)
 
     def _selected(self, timeout: float | None = None) -> list[Any]:
+        timers = self._loop._scheduled
+        if timers and 0 < (early := timers[0].when() - self.clock.monotonic()) <= SMALLEST:
+            # The loop runs this timer now. A task that waits until the clock has reached it would wait again and again.
+            self.clock.advance(early)
         if timeout is not None and timeout <= SMALLEST:
             return self._select(0)
         if (events := self._select(0)) or self._in_threads > self._waiting_threads():

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import math
 import subprocess
 import sys
 import tempfile
@@ -48,6 +49,16 @@ async def test_the_tests_own_timers_are_of_this_clock() -> None:
         assert rung == ["three", "four"]
         await mesh.advance(0.5)
         assert rung == ["three", "four", "five"]
+
+
+@run
+async def test_a_wait_for_less_than_the_loop_can_tell_ends_with_the_clock_there() -> None:
+    """Sums of floats leave such a rest."""
+    async with TestMesh():
+        now = asyncio.get_running_loop().time
+        due = math.nextafter(now(), math.inf)
+        await asyncio.sleep(due - now())
+        assert now() >= due
 
 
 @run
