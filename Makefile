@@ -87,9 +87,9 @@ test: $(ready) need-servers need-node need-dig  ## every promise once; finds or 
 
 # The browser runs apart: a container that starts or ends changes the machine's addresses, and Chromium then drops its requests,
 # also those to localhost (ERR_NETWORK_CHANGED). pytest ends with 5 if ARGS chooses no test.
-test-all: $(ready) need-servers need-node need-dig need-browser  ## what `make test` leaves out: a browser, other brokers, containers, what takes long
+test-all: $(ready) need-servers need-node need-dig need-browser  ## what `make test` leaves out: a browser, other brokers, containers, Kubernetes, what takes long
 	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
-	@MESHQ_TEST_LONG=1 $(side-by-side) -m "(long or docker) and not browser" $(ARGS)
+	@MESHQ_TEST_LONG=1 $(side-by-side) -m "(long or docker or kubernetes) and not browser" $(ARGS)
 
 unit: $(ready) need-node  ## only what needs no servers
 	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/typing $(ARGS)
@@ -237,7 +237,7 @@ build/migration/shop: $(wildcard $(shop)/*.go) $(shop)/go.sum
 build/migration/java/shop-1.jar: $(shop)/Shop.java $(shop)/pom.xml
 	@mvn --quiet --batch-mode --file $(shop) package
 
-need-kubernetes: $(ready)  ## a Kubernetes API server, without which `make test` leaves some tests out
+need-kubernetes: $(ready)  ## a Kubernetes API server, without which `make test-all` leaves some tests out
 	@$(bin)/python -m tests.servers.kubernetes
 
 need-servers: $(ready)

@@ -7,6 +7,7 @@ import signal
 import warnings
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
+from importlib import import_module
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -68,7 +69,7 @@ def pytest_configure() -> None:
 
 def pytest_report_header() -> list[str]:
     said = [f"containers: {NO_DOCKER}, so the tests marked `docker` are left out"] if _without_docker() else []
-    if absent := _without_kubernetes():
+    if find.LONG and (absent := _without_kubernetes()):
         said.append(
             f"no {', '.join(absent)}, so the tests marked `kubernetes` are left out: `make need-kubernetes` brings them"
         )
@@ -78,10 +79,11 @@ def pytest_report_header() -> list[str]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Generator[None, object, object]:
+def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
     """The 10,000 tests and their modules stay to the end. The garbage collector would look at them again and again."""
     gc.disable()
     try:
+        _compile_own_share(session.config)
         return (yield)
     finally:
         gc.collect()
@@ -89,8 +91,19 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def _compile_own_share(config: pytest.Config) -> None:
+    """Each process of -n collects all files in the same order. In a fresh clone all of them would rewrite the asserts
+    of the same file at the same time, so each begins with a share of its own, and finds the others in the cache."""
+    if not (worker := getattr(config, "workerinput", None)) or not config.getoption("one_rabbitmq"):
+        return
+    files = sorted(Path(__file__).parent.glob("*/test_*.py"))
+    for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
+        with suppress(Exception, pytest.skip.Exception):  # the collection reports it
+            import_module(f"tests.{file.parent.name}.{file.stem}")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    left_out = set() if find.LONG else {"long", "docker", "browser"}
+    left_out = set() if find.LONG else {"long", "docker", "kubernetes", "browser"}
     if _without_docker():
         left_out.add("docker")
     if _without_kubernetes():

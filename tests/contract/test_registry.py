@@ -188,7 +188,7 @@ async def test_a_lease_that_runs_out_and_one_that_comes_back_are_visible_changes
     assert only(await reader.snapshot()).state is State.READY
 
 
-@pytest.mark.parametrize("hours", [-1, 1])
+@pytest.mark.parametrize("hours", [-1, pytest.param(1, marks=pytest.mark.long)])
 async def test_clocks_of_clients_that_are_wrong_change_nothing(
     registries: RegistryRig, monkeypatch: pytest.MonkeyPatch, hours: int
 ) -> None:

@@ -71,6 +71,7 @@ def test_mounted_handlers_answer_and_call_others(mounted: Mounted) -> None:
     assert "Traceback" not in mounted.dev.text
 
 
+@pytest.mark.long
 def test_mounted_handlers_are_given_events(mounted: Mounted) -> None:
     ask(mounted.sidecar, "GET", "/v1/call/mounted/nowhere")  # the first request, where nobody called `start`
     wait_for(lambda: ask(mounted.own_sidecar, "GET", "/v1/subscriptions").body, DEADLINE_SECONDS, "the subscription")

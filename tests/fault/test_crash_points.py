@@ -287,10 +287,6 @@ async def live(world: CrashWorld, story: Story) -> None:
         await world.close()
 
 
-MANY_POINTS = {"some in order", "one in order that is poison", "calls while the broker is away"}
-"""Stories in which everything at once can die at so many points that it takes long."""
-
-
 @pytest.mark.parametrize(
     ("name", "victim"),
     [
@@ -298,7 +294,7 @@ MANY_POINTS = {"some in order", "one in order that is poison", "calls while the 
             name,
             victim,
             id=f"{name}-{victim.value}",
-            marks=[pytest.mark.long] if victim is Victim.ALL and name in MANY_POINTS else [],
+            marks=[pytest.mark.long] if victim is Victim.ALL else [],  # it can die at the most points
         )
         for name in STORIES
         for victim in Victim

@@ -93,7 +93,7 @@ def lasting(tmp_path: Path) -> Iterator[Node]:
     node.kill()
 
 
-@pytest.mark.parametrize("count", [2, 20])
+@pytest.mark.parametrize("count", [pytest.param(2, marks=pytest.mark.long), 20])
 def test_killed_and_back_with_its_data_nobody_is_given_up_who_comes_back(
     lasting: Node, redis_server: RedisDatabases, count: int
 ) -> None:

@@ -18,6 +18,7 @@ TOLD = 60
 """Lines of what happened before."""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3600)
 def test_a_week_of_operations_keeps_all_promises() -> None:
     print(f"operations: SEED={SEED}, {DAYS} days")
