@@ -7,7 +7,7 @@ from random import Random
 from typing import NamedTuple
 
 SEED = int(os.environ.get("OPERATIONS_SEED", "1") or random.randrange(10**6))
-"""In `make test` always the same, so that a failure is the change's own."""
+"""In `make test-all` always the same, so that a failure is the change's own."""
 SERVICES = ("billing", "orders", "reports")
 """`orders` asks `billing` and waits for it (MESHQ_WAIT_FOR); `reports` gets durable messages, and asks `orders`."""
 DEPLOYED = ("next major", "next minor", "rolled back")

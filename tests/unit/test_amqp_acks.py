@@ -34,18 +34,19 @@ class Queue(Broker):
 
 
 @pytest.mark.parametrize(
-    ("prefetch", "fetched", "handled", "stops", "frames"),
+    ("prefetch", "fetched", "handled", "how", "frames"),
     [
-        (400, 400, 100, False, [100]),
-        (400, 400, 3, True, [3]),
-        (400, 203, 4, False, [4]),
-        (400, 100, 3, False, [1, 2, 3]),
-        (64, 64, 3, False, [1, 2, 3]),
+        (400, 400, 100, "", [100]),
+        (400, 400, 3, "stops", [3]),
+        (400, 400, 3, "in order", [1, 2, 3]),
+        (400, 203, 4, "", [4]),
+        (400, 100, 3, "", [1, 2, 3]),
+        (64, 64, 3, "", [1, 2, 3]),
     ],
-    ids=["a backlog", "it stops", "its work runs low", "no backlog", "a small prefetch"],
+    ids=["a backlog", "it stops", "an ordered queue", "its work runs low", "no backlog", "a small prefetch"],
 )
 def test_acknowledgements_wait_for_each_other_only_while_there_is_plenty_of_work(
-    monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, stops: bool, frames: list[int]
+    monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, how: str, frames: list[int]
 ) -> None:
     monkeypatch.setattr(amqp_consumer, "GATHER", 3600)
     queue, deliveries = Queue(), list[Delivery]()
@@ -55,14 +56,14 @@ def test_acknowledgements_wait_for_each_other_only_while_there_is_plenty_of_work
             connection = await FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname()))
             try:
                 channel = await Channel.open(connection)
-                consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=False)
+                consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=how == "in order")
                 await consumer.start(prefetch, None)
                 for tag in range(1, fetched + 1):
                     connection.on_deliver[channel.number](tag, False, bytes(14), b"", b"", b"")
                 for delivery in deliveries[:handled]:
                     delivery.ack()
                     await channel.call(channel.inner.basic_qos, prefetch_count=prefetch)  # turns of the loop
-                if stops:
+                if how == "stops":
                     consumer.stop()
                 await queue.until(lambda: handled in queue.acked)
                 assert queue.acked == frames

@@ -52,8 +52,11 @@ async def test_the_tests_own_timers_are_of_this_clock() -> None:
 
 
 @run
-async def test_a_wait_for_less_than_the_loop_can_tell_ends_with_the_clock_there() -> None:
-    """Sums of floats leave such a rest."""
+async def test_a_wait_for_less_than_the_loop_can_tell_ends_with_the_clock_there(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Sums of floats leave such a rest, in the first months after a machine's start."""
+    monkeypatch.setattr(asyncio.SelectorEventLoop, "time", lambda _: 1000.0)
     async with TestMesh():
         now = asyncio.get_running_loop().time
         due = math.nextafter(now(), math.inf)

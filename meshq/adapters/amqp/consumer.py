@@ -290,8 +290,9 @@ class ChannelConsumer:
         if not self.live:
             return
         if not requeue:
-            has_work = self._outstanding >= max(PLENTY, self._prefetch // 2) and not self._stopped
-            self._settling.ack(tag, self._prefetch // 4 if has_work else 1)
+            # In an ordered queue the next message of a key must not start long before this one is acknowledged.
+            may_wait = self._outstanding >= max(PLENTY, self._prefetch // 2) and not (self._stopped or self._in_order)
+            self._settling.ack(tag, self._prefetch // 4 if may_wait else 1)
         elif not (self._stopped and self._in_order):  # such a message would come back behind the others
             self._settling.requeue(tag)
         if self._early:
