@@ -98,7 +98,7 @@ def prometheus(cluster: Cluster, url: str) -> RabbitPrometheus:
     params=[
         "embedded",
         "embedded on disk",
-        pytest.param("management", marks=[pytest.mark.rabbitmq, pytest.mark.long]),
+        pytest.param("management", marks=pytest.mark.rabbitmq),
         pytest.param("prometheus", marks=pytest.mark.rabbitmq),
         pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ]

@@ -47,7 +47,6 @@ def self_of(sidecar: Sidecar) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.long
 def test_calls_and_lookups_go_on_without_redis(world: Mesh, fault_redis: RedisServer) -> None:
     orders, shop = orders_and_shop(world)
     fault_redis.kill()
