@@ -113,12 +113,13 @@ class Shop:
             while thread.is_alive():
                 self.live(0.1)
 
-    def make_current(self, major: int) -> None:
+    def make_current(self, major: int, least: int = 0) -> None:
         """As an operator who deploys it, or goes back to it."""
         self.current = major
         if not self.api.deployments[f"orders-v{major}"].replicas:
             self.api.resize(f"orders-v{major}", 1)
-        orders, billing = {"scale": SCALE, "current": major}, {"scale": SCALE}
+        scale = SCALE | {"min": least}
+        orders, billing = {"scale": scale, "current": major}, {"scale": scale}
         put_policies(self._redis.url, "default", parse_policy("orders", orders), parse_policy("billing", billing))
 
     def lose_a_pod(self) -> None:
@@ -154,11 +155,12 @@ def test_real_processes_answer_every_call_meanwhile(
         signals.enter_context(in_a_thread(environment, access))
         gateway = shop.mesh.sidecar("gateway").wait_ready()
         shop.api.resize("billing", 1)
-        shop.make_current(1)
+        shop.make_current(1, least=1)  # nobody calls yet, so a pod that starts slowly would be put to sleep
         gateway.wait(
             lambda: shop.live(0.5) or [each for each in gateway.instances("orders") if each["state"] == "ready"],
             "orders",
         )
+        shop.make_current(1)
         with shop.load(gateway):
             for event in drawn(SEED, 1, SECONDS, 1).events:
                 shop.say(event.what)
