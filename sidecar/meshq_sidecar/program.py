@@ -60,7 +60,7 @@ def run(settings: Settings, make: Make = Sidecar, name: str = "meshq-sidecar") -
 
 @contextmanager
 def _without_opentelemetry() -> Iterator[None]:
-    """If redis-py finds OpenTelemetry, it loads the SDK for metrics, which meshq never uses. That costs 3 MB and a
+    """If redis-py finds OpenTelemetry, it loads the SDK for metrics, which meshq never uses. That costs 2 MB and a
     tenth of the start."""
     loaded = sys.modules.setdefault("opentelemetry", None)  # type: ignore[arg-type]  # None makes an import fail
     try:

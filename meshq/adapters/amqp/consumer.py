@@ -389,7 +389,7 @@ class AckBatcher:
         """Settled tags above `_low`; `_unsent` has the acknowledgements that are not sent yet."""
         self._unsent: list[int] = []
         self._due = False
-        """Whether the next turn of the loop sends them."""
+        """Whether the next turn of the loop sends `_unsent`."""
         self._timer: asyncio.TimerHandle | None = None
 
     def ack(self, tag: int, together: int = 1) -> None:

@@ -30,7 +30,7 @@ from meshq.core.http import (
     is_method,
     is_target,
 )
-from meshq.tasks import Tasks, guarded, nothing
+from meshq.tasks import Tasks, nothing
 
 _REPEATABLE = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_SECONDS = 5.0
@@ -310,8 +310,6 @@ class Client:
         self._trier: asyncio.TimerHandle | None = None
         self._due: list[_Call] = []
         """The calls to send in the next turn of the event loop."""
-        self._answered: list[tuple[_Call, HttpResponse | Failed]] = []
-        """The calls to finish in that turn."""
         self._connecting: set[_Call] = set()
         self._tasks = Tasks()
         self._sweeper: asyncio.TimerHandle | None = None
@@ -334,17 +332,10 @@ class Client:
         return call.cancel
 
     def hand_on(self, call: _Call, outcome: HttpResponse | Failed) -> None:
-        """The app has answered. The call's connection may carry another call before this one finishes."""
+        """Finish the call in the next turn. Its connection may carry another call by then."""
         self.answers += 1
         call.detach()
-        if not self._answered:
-            asyncio.get_running_loop().call_soon(self._finish_answered)
-        self._answered.append((call, outcome))
-
-    def _finish_answered(self) -> None:
-        answered, self._answered = self._answered, []
-        for call, outcome in answered:
-            guarded(call.finish, outcome)
+        asyncio.get_running_loop().call_soon(call.finish, outcome)
 
     def _send_due(self, loop: asyncio.AbstractEventLoop) -> None:
         due, self._due = self._due, []
@@ -368,7 +359,6 @@ class Client:
     async def close(self) -> None:
         """Cancel all calls and close every connection."""
         self._closed = True
-        self._finish_answered()
         for call in (*self._due, *self._connecting):
             call.cancel()
         for connection in list(self._open):
