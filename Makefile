@@ -38,28 +38,28 @@ outage: $(ready) need-servers need-nginx  ## the only service behind a gateway a
 	@OUTAGE_SECONDS=$(or $(SECONDS),60) $(pytest) -s tests/fault/gateway_outage.py $(ARGS)
 
 operations: $(ready) need-servers  ## deployments, rollbacks, losses and outages drawn from SEED=...: a week in virtual time, then SECONDS=600
-	@MESHQ_TEST_LONG=1 OPERATIONS_SECONDS=$(or $(SECONDS),600) OPERATIONS_SEED=$(SEED) $(pytest) -s tests/unit/test_operations.py tests/fault/test_operations.py $(ARGS)
+	@MESHQ_TEST_LONG=1 OPERATIONS_SECONDS=$(or $(SECONDS),600) OPERATIONS_SEED=$(SEED) $(pytest) -s tests/fault/test_operations_simulated.py tests/fault/test_operations.py $(ARGS)
 
-bench: $(ready) need-nginx  ## the benchmarks (beside its peers where ../shared/bench is)
-	@$(bin)/python -m tests.bench $(if $(wildcard ../shared/bench),--peers ../shared/bench) $(ARGS)
+bench: $(ready) need-nginx  ## Run the benchmarks; PEERS=folder adds other systems to compare with
+	@$(bin)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
 bench-registry: $(ready)  ## 5,000 simulated sidecars on one Redis: its CPU, renewals, how soon all see a change, memory
-	@$(bin)/python -m tests.bench.registry $(ARGS)
+	@$(bin)/python -m benchmarks.registry $(ARGS)
 
 bench-signals: $(ready)  ## one look of `meshq signals` at 1,000 topics, and where its time goes with ARGS=--profile
-	@$(bin)/python -m tests.bench.signals $(ARGS)
+	@$(bin)/python -m benchmarks.signals $(ARGS)
 
 bench-control: $(ready)  ## each answer of the control API about 1,000 topics and 5,000 instances
-	@$(bin)/python -m tests.bench.control $(ARGS)
+	@$(bin)/python -m benchmarks.control $(ARGS)
 
 bench-dashboard: $(ready) need-node need-browser  ## the dashboard's memory in Chromium, each minute for half an hour
-	@$(bin)/python -m tests.bench.dashboard $(ARGS)
+	@$(bin)/python -m benchmarks.dashboard $(ARGS)
 
 bench-scaling: $(ready)  ## the scaling rule beside KEDA's, AWS's and the HPA's on 28 made traces; ARGS=--search tunes those
-	@$(bin)/python -m tests.bench.scaling $(ARGS)
+	@$(bin)/python -m benchmarks.scaling $(ARGS)
 
 bench-dns: $(ready)  ## mesh DNS beside a bare UDP echo
-	@$(bin)/python -m tests.bench.dns $(ARGS)
+	@$(bin)/python -m benchmarks.dns $(ARGS)
 
 compat: $(ready) need-servers need-node  ## real servers and clients: the same through the mesh as without it, and how much later
 	@$(bin)/python -m tests.compat $(ARGS)
@@ -71,16 +71,16 @@ migration: $(ready) need-servers $(addprefix build/migration/,celery node_module
 	@$(bin)/python -m tests.migration $(ARGS)
 
 bench-kubernetes: $(ready) need-servers need-kubernetes  ## how long the commands take that put meshq into a cluster
-	@$(bin)/python -m tests.bench.kubernetes $(ARGS)
+	@$(bin)/python -m benchmarks.kubernetes $(ARGS)
 
 bench-webhook: $(ready)  ## how long the webhook takes for a pod
-	@$(bin)/python -m tests.bench.webhook $(ARGS)
+	@$(bin)/python -m benchmarks.webhook $(ARGS)
 
 # --- test -----------------------------------------------------------------------------------------------------------------
 
 # JOBS processes beside one RabbitMQ. The longest files first.
 side-by-side = $(pytest) -n $(or $(JOBS),4) --dist loadfile --no-loadscope-reorder --one-rabbitmq --durations=15 --durations-min=0.5 \
-	tests/fault tests/e2e tests/contract tests/typing tests/property tests/unit
+	tests/fault tests/e2e tests/contract tests/typing tests/property tests/repo tests/unit
 
 test: $(ready) need-servers need-node need-dig  ## every promise once; finds or brings RabbitMQ and Redis
 	@$(side-by-side) $(ARGS)
@@ -92,7 +92,7 @@ test-all: $(ready) need-servers need-node need-dig need-browser  ## what `make t
 	@MESHQ_TEST_LONG=1 $(side-by-side) -m "(long or docker or kubernetes) and not browser" $(ARGS)
 
 unit: $(ready) need-node  ## only what needs no servers
-	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/typing $(ARGS)
+	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo tests/typing $(ARGS)
 
 contract e2e fault: $(ready) need-servers need-node need-dig  # one folder of tests
 	@MESHQ_TEST_LONG=1 $(pytest) tests/$@ $(ARGS)
@@ -108,14 +108,14 @@ pythons: $(ready)  ## the tests of the SDK on other versions of Python: VERSIONS
 		$(bin)/uv venv --quiet --clear --python $$version $$python; \
 		$(bin)/uv pip install --quiet --python $$python --require-hashes -r requirements.lock; \
 		$(bin)/uv pip install --quiet --python $$python --no-deps --no-build-isolation --editable .; \
-		$$python/bin/python -m pytest -q tests/unit/test_sdk_*.py tests/typing tests/e2e/test_sdk_examples.py $(ARGS); \
+		$$python/bin/python -m pytest -q tests/unit/sdk tests/typing tests/e2e/sdk/test_examples.py $(ARGS); \
 	done
 
 check: $(ready)  ## lint, format, types, layers
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
-	@$(pytest) -q tests/unit/test_layering.py
+	@$(pytest) -q tests/repo/test_layering.py
 
 lint: $(ready)  ## ruff, and repair what it can
 	@$(bin)/ruff check --fix .
@@ -134,7 +134,7 @@ lock: $(ready)  ## renew what is installed: requirements.lock, sidecar/*.lock
 	@$(compile) --upgrade --extra all --group dev pyproject.toml -o requirements.lock
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
 	@$(compile) --constraint requirements.lock --extra signals --extra webhook --extra gateway --extra tracing pyproject.toml -o sidecar/meshq.lock
-	@$(compile) --upgrade --group browser -o tests/browser.lock
+	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
 	@printf 'hatchling\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
@@ -145,7 +145,7 @@ image:  ## the images of the sidecar and of the other programs, on the base imag
 	$$build -t meshq-sidecar:$$version . && $$build --build-arg LOCK=meshq.lock --target meshq -t meshq:$$version .
 
 release: $(ready)  ## wheel, sdist, chart, images (with Docker), what is in them, and checksums: dist/, the same bytes each time
-	@$(bin)/python -m tests.release
+	@$(bin)/python -m scripts.release
 
 pinned := sidecar/base.lock broker-config/compose.yaml examples/kubernetes/pod.yaml
 pin:  ## renew the digests of the images of others, as their registry has them now
@@ -157,16 +157,16 @@ pin:  ## renew the digests of the images of others, as their registry has them n
 	done
 
 definitions: $(ready)  ## broker-config/definitions.json from meshq/core/topology.py
-	@$(bin)/python -m tests.servers.definitions
+	@$(bin)/python -m scripts.gen_definitions
 
 screenshots: $(ready) need-node need-browser  ## docs/dashboard/*.png: the dashboard of the example shop with a few faults
-	@$(bin)/python -m tests.pages.screenshots
+	@$(bin)/python -m scripts.docs.screenshots
 
 pages: $(ready)  ## docs/settings.md, docs/mesh-yaml.md and docs/metrics.md from what the code says
-	@$(bin)/python -m tests.pages
+	@$(bin)/python -m scripts.docs
 
 figures: $(ready)  ## the size and the shape of the source, printed, and their sums in docs/architecture.md
-	@$(bin)/python -m tests.pages.figures
+	@$(bin)/python -m scripts.stats
 
 proto: $(ready)  ## meshq/adapters/keda_proto/*_pb2.py from the contract beside them
 	@$(bin)/python -m grpc_tools.protoc -I meshq/adapters/keda_proto --python_out=meshq/adapters/keda_proto \
@@ -217,7 +217,7 @@ need-browser: .venv/browser
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || command -v google-chrome >/dev/null || \
 		{ $(call debian-package,chromium fonts-dejavu-core,the dashboard is tested in a real browser); }
 
-.venv/browser: tests/browser.lock $(ready)
+.venv/browser: tests/support/browser.lock $(ready)
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
 	@touch $@
 
@@ -238,7 +238,7 @@ build/migration/java/shop-1.jar: $(shop)/Shop.java $(shop)/pom.xml
 	@mvn --quiet --batch-mode --file $(shop) package
 
 need-kubernetes: $(ready)  ## a Kubernetes API server, without which `make test-all` leaves some tests out
-	@$(bin)/python -m tests.servers.kubernetes
+	@$(bin)/python -m tests.support.servers.kubernetes
 
 need-servers: $(ready)
-	@$(bin)/python -m tests.servers
+	@$(bin)/python -m tests.support.servers

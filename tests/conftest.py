@@ -1,5 +1,5 @@
 """What every test may ask for. Servers start when the first test asks, once a session, and are gone with it; see
-tests/servers/ for where they come from."""
+tests/support/servers/ for where they come from."""
 
 import gc
 import os
@@ -18,12 +18,13 @@ from hypothesis import settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.compat import programs
-from tests.servers import find, kubernetes, redis_sets
-from tests.servers.docker import SMALL_PLAN, docker_available, rabbitmq_container, redis_container
-from tests.servers.processes import NoServer
-from tests.servers.processes import free_port as find_free_port
-from tests.servers.rabbitmq import BROKER_CONFIG, Cluster
-from tests.servers.redis import RedisDatabases, RedisServer
+from tests.support import ROOT
+from tests.support.servers import find, kubernetes, redis_sets
+from tests.support.servers.docker import SMALL_PLAN, docker_available, rabbitmq_container, redis_container
+from tests.support.servers.processes import NoServer
+from tests.support.servers.processes import free_port as find_free_port
+from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
+from tests.support.servers.redis import RedisDatabases, RedisServer
 
 # Fast is the same examples every time, so that a failure in CI is the change's own; deep looks for new ones.
 settings.register_profile("fast", max_examples=50, deadline=None, database=None, derandomize=True)
@@ -96,10 +97,10 @@ def _compile_own_share(config: pytest.Config) -> None:
     of the same file at the same time, so each begins with a share of its own, and finds the others in the cache."""
     if not (worker := getattr(config, "workerinput", None)) or not config.getoption("one_rabbitmq"):
         return
-    files = sorted(Path(__file__).parent.glob("*/test_*.py"))
+    files = sorted((ROOT / "tests").rglob("test_*.py"))
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         with suppress(Exception, pytest.skip.Exception):  # the collection reports it
-            import_module(f"tests.{file.parent.name}.{file.stem}")
+            import_module(".".join(file.relative_to(ROOT).with_suffix("").parts))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -120,7 +121,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _mix_waiting_and_computing(items: list[pytest.Item]) -> None:
     """Contract tests mostly wait for servers, and others compute. Side by side they keep the processors busy."""
     place: dict[Path, float] = {}
-    for folder, in_it in groupby(dict.fromkeys(item.path for item in items), lambda file: file.parent.name):
+    for folder, in_it in groupby(
+        dict.fromkeys(item.path for item in items), lambda file: file.relative_to(ROOT).parts[1]
+    ):
         files = list(in_it)
         share = 1.0 if folder == "unit" else 0.4  # short files come last, so that all processes end together
         place |= {file: share * number / len(files) for number, file in enumerate(files)}

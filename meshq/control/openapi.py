@@ -1,6 +1,6 @@
 """The control API as an OpenAPI 3.1 document, at `/openapi.json`.
 
-tests/unit/test_openapi.py requests every path from a running API and validates the answers against this document.
+tests/unit/control/test_openapi.py requests every path from a running API and validates the answers against this document.
 """
 
 from collections.abc import Sequence

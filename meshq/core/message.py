@@ -11,7 +11,7 @@ A body has one or more records, one after the other. This version sends one and 
 The payload is not part of the map. So a large one is neither scanned nor copied twice, and msgpack never parses more
 than MAX_HEADER. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the
 default. A `word` is a str of visible ASCII, because it becomes the value of a header. Test vectors:
-tests/vectors/message-v1.json.
+tests/data/vectors/message-v1.json.
 
 So a release may add keys and error codes, and older ones still understand its messages. Any other change needs wire
 version 2: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE mean the same in every

@@ -1,5 +1,5 @@
 """RabbitMQ permissions (docs/architecture.md, "The broker") and Redis ACL rules for services. Each service has a user
-with its name in the mesh's virtual host. tests/contract/test_broker_rights.py checks every expression against real
+with its name in the mesh's virtual host. tests/contract/broker/test_permissions.py checks every expression against real
 brokers.
 
 RabbitMQ checks twice (rabbitmq.com/docs/access-control, "How Permissions Work" and "Topic Authorisation"):
@@ -14,7 +14,7 @@ An expression matches anywhere in a name unless it is anchored, so each begins w
 after a prefix that only one service has.
 
 In Redis there is one user for each service, and one for programs that look after the whole mesh (`meshq control`,
-`meshq signals`, the command line). tests/contract/test_redis_rights.py checks them against real servers. A service
+`meshq signals`, the command line). tests/contract/registry/test_redis_acl.py checks them against real servers. A service
 writes its own records and reads those of all. The shared records of the mesh cannot be protected from it, because every
 service writes them."""
 

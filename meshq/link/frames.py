@@ -21,7 +21,7 @@ delivers. A frame is
 
 An id is a uint below 2^53, chosen by the end that sends the request and unique among its open ones. A request is open
 from REQUEST until RESPONSE, FAILED or CANCEL. An end with as many open requests as it was granted waits. A reader
-ignores unknown kinds, further elements and unknown keys. Test vectors: tests/vectors/link-v1.json.
+ignores unknown kinds, further elements and unknown keys. Test vectors: tests/data/vectors/link-v1.json.
 
 After GOODBYE an end sends a PING. It closes the connection when the PONG has come and nothing is open in either
 direction. A REQUEST that crossed the GOODBYE arrives before the PONG, and is FAILED as refused, so that it can be sent

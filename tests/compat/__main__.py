@@ -8,15 +8,15 @@ import argparse
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from tests.compat.exchanges import EXCHANGES
 from tests.compat.pod import BROKERS, Cell, measured
 from tests.compat.programs import CLIENTS, SERVERS, Program, build, missing, present, version
+from tests.support import ROOT
 
 LIMIT = 3.0
 """Milliseconds in the median, above what the broker alone takes."""
-FILE = Path(__file__).parents[2] / "docs" / "compatibility.md"
+FILE = ROOT / "docs" / "compatibility.md"
 TEXT = f"""\
 For developers who wonder whether their server or client works through the mesh.
 

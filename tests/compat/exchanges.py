@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.e2e.differential import ADDED_TO_REQUESTS, ADDED_TO_RESPONSES, HOP_BY_HOP
+from tests.e2e.sidecar.differential import ADDED_TO_REQUESTS, ADDED_TO_RESPONSES, HOP_BY_HOP
 
 
 class Exchange(NamedTuple):

@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from benchmarks.measure import Host, run_client
+from benchmarks.vhosts import new_vhost
 from meshq.core import topology
 from meshq.core.definitions import objects
-from tests.bench.measure import Host, run_client
-from tests.bench.vhosts import new_vhost
 from tests.compat.programs import PYTHON
-from tests.e2e import embedded_mesh
-from tests.servers.find import any_rabbitmq, any_redis
-from tests.servers.processes import ServerProcess
+from tests.support.processes import embedded_mesh
+from tests.support.servers.find import any_rabbitmq, any_redis
+from tests.support.servers.processes import ServerProcess
 
 Floor = Callable[[], float]
 """Milliseconds that a request and its answer take on the broker alone, measured now."""
@@ -41,5 +41,5 @@ def on_rabbitmq(sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mappin
             process.start()
             stack.callback(process.stop)
         _, pika = stack.enter_context(new_vhost(cluster))
-        stack.enter_context(Host.process("tests.bench.floor", "serve", pika, says="ready"))
-        yield lambda: run_client("floor", ["tests.bench.floor", "call", pika], 1, 1.0, {}).p50_ms or 0.0
+        stack.enter_context(Host.process("benchmarks.floor", "serve", pika, says="ready"))
+        yield lambda: run_client("floor", ["benchmarks.floor", "call", pika], 1, 1.0, {}).p50_ms or 0.0

@@ -15,9 +15,9 @@ from typing import NamedTuple
 from tests.compat.exchanges import EXCHANGES, JSON, ORDER, Answer, Exchange, ask, differences
 from tests.compat.meshes import Floor, on_embedded, on_rabbitmq
 from tests.compat.programs import BUILT, CLIENTS, SERVERS
-from tests.e2e import namespaces
-from tests.e2e.dev_mesh import environment
-from tests.servers.processes import ServerProcess, listening, wait_for
+from tests.e2e.sidecar import namespaces
+from tests.support.processes.dev_mesh import environment
+from tests.support.servers.processes import ServerProcess, listening, wait_for
 
 BROKERS = {"embedded": on_embedded, "rabbitmq": on_rabbitmq}
 PATIENCE = 60.0

@@ -23,8 +23,8 @@ from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
 from meshq.gateway.kube.gateways import FEATURES
 from tests.conformance.cloud import Cloud
 from tests.conformance.node import Node
-from tests.gateway_rig import World
-from tests.servers.kubernetes import Cluster, cluster
+from tests.support.rigs.gateway_rig import World
+from tests.support.servers.kubernetes import Cluster, cluster
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "conformance.md"

@@ -10,7 +10,7 @@ from typing import Any
 
 from meshq.adapters.kubernetes import Kubernetes
 from meshq.gateway.kube.objects import Kind, Name, name_of
-from tests.servers.processes import LOOPBACK
+from tests.support.servers.processes import LOOPBACK
 
 Place = tuple[str, int]
 """An address and its port."""

@@ -11,8 +11,8 @@ import trustme
 from meshq.adapters.http.server import Server
 from meshq.core.http import HttpResponse
 from meshq.ports import Exchange
-from tests.servers.kubernetes import Cluster
-from tests.servers.processes import LOOPBACK, ServerProcess, free_port
+from tests.support.servers.kubernetes import Cluster
+from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port
 
 NAME = "here"
 

@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.contract.broker_rigs import BrokerRig, EmbeddedRig, RabbitRig
-from tests.contract.redis_rigs import RegistryOn, StoreOn, redis_rig
-from tests.contract.registry_rigs import EmbeddedRegistryRig, RegistryRig
-from tests.contract.store_rigs import EmbeddedStoreRig, StoreRig
-from tests.servers.find import LONG
-from tests.servers.rabbitmq import Cluster
+from tests.contract.broker.backends import BrokerRig, EmbeddedRig, RabbitRig
+from tests.contract.registry.backends import EmbeddedRegistryRig, RegistryRig
+from tests.contract.registry.redis_backends import RegistryOn, StoreOn, redis_rig
+from tests.contract.store.backends import EmbeddedStoreRig, StoreRig
+from tests.support.servers.find import LONG
+from tests.support.servers.rabbitmq import Cluster
 
 TEST_SECONDS = 240
 
 
-ON_RABBITMQ = ("test_broker", "test_broker_durable", "test_work")
+ON_RABBITMQ = ("test_broker", "test_durable")
 """The suites of the port itself, and of what is promised on it: `make test` runs them over one node of RabbitMQ as well, `make test-all`
 all suites over three."""
 REDISES = (

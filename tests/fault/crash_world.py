@@ -30,11 +30,11 @@ from meshq_sidecar.api.requests import Requests
 from meshq_sidecar.inbound.received import Identity, Source
 from meshq_sidecar.inbound.results import Results
 from meshq_sidecar.outbound.spooling import SpoolForwarder
-from tests.doubles import Counted, Pictured
-from tests.mortal import Fuse, MortalBroker, MortalClient, MortalSpool, MortalStore
-from tests.receiver import Receiver
-from tests.still_disk import StillDisk
-from tests.virtual_time import pass_time
+from tests.support.fakes.disk import StillDisk
+from tests.support.fakes.doubles import Counted, Pictured
+from tests.support.rigs.mortal import Fuse, MortalBroker, MortalClient, MortalSpool, MortalStore
+from tests.support.rigs.receiver import Receiver
+from tests.support.virtual_time import pass_time
 
 VERSION = parse_version("2.1.0")
 PICTURE = Snapshot(

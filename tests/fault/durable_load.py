@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from tests.e2e.pods import App, Connection, Sidecar
 from tests.fault.checker import Report, check
-from tests.servers.processes import wait_for
+from tests.support.processes.pods import App, Connection, Sidecar
+from tests.support.servers.processes import wait_for
 
 BETWEEN = 0.05
 """Seconds between two messages of one sender: the load is to be there, not to take the machine."""

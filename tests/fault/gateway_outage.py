@@ -14,10 +14,10 @@ from typing import NamedTuple
 import pytest
 
 from meshq.messaging.waited import MAX_WAITING
-from tests.e2e.pods import PATIENCE, ask, mesh
-from tests.http_tools import connected
-from tests.servers.nginx import nginx
-from tests.servers.processes import wait_for
+from tests.support.http_tools import connected
+from tests.support.processes.pods import PATIENCE, ask, mesh
+from tests.support.servers.nginx import nginx
+from tests.support.servers.processes import wait_for
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

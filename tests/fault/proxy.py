@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from tests.servers.processes import LOOPBACK
+from tests.support.servers.processes import LOOPBACK
 
 
 class Proxy:

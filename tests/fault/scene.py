@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from meshq.core.topology import work_queue
-from tests.e2e.pods import App, Mesh, Pod, Sidecar, ask, environment, mesh
 from tests.fault.checker import Report
 from tests.fault.durable_load import (
     SELDOM,
@@ -24,8 +23,9 @@ from tests.fault.durable_load import (
     settled,
     waited,
 )
-from tests.servers.processes import wait_for
-from tests.servers.rabbitmq import Cluster, Node
+from tests.support.processes.pods import App, Mesh, Pod, Sidecar, ask, environment, mesh
+from tests.support.servers.processes import wait_for
+from tests.support.servers.rabbitmq import Cluster, Node
 
 SUBSCRIBE = "settled:payments.settled@1=/on/settled,journal:payments.booked@1=/on/booked:ordered"
 TARGETS: tuple[Target, ...] = (

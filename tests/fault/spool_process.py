@@ -13,7 +13,7 @@ import uvloop
 
 from meshq.adapters.spool.disk import DiskSpool
 from meshq.ports import Spooled
-from tests.spools import publication
+from tests.support.spools import publication
 
 AT_ONCE = 64
 LIMIT = 1_000_000

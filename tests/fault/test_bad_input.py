@@ -18,13 +18,13 @@ import msgpack
 import pytest
 
 from meshq.core.message import CONTENT_TYPE, DeadLetter, Response, decode, encode_response
-from tests.corpus.malformed_http import CASES
-from tests.e2e.load import load
-from tests.e2e.pods import PATIENCE, Answer, Handled, Mesh, Pod, Sidecar, ask, environment, mesh
-from tests.servers.management import unique
-from tests.servers.processes import LOOPBACK, free_port, wait_for
-from tests.servers.rabbitmq import Cluster
-from tests.servers.redis import RedisDatabases
+from tests.data.corpus.malformed_http import CASES
+from tests.support.processes.load import load
+from tests.support.processes.pods import PATIENCE, Answer, Handled, Mesh, Pod, Sidecar, ask, environment, mesh
+from tests.support.servers.management import unique
+from tests.support.servers.processes import LOOPBACK, free_port, wait_for
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisDatabases
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

@@ -23,11 +23,11 @@ from meshq.core.names import parse_version
 from meshq.core.selectors import parse_address
 from meshq.messaging.sender import Sender
 from meshq.ports import BrokerAway, BrokerState, Delivery, Published
-from tests.contract.broker_rigs import Recorder, eventually, message, published, queue
-from tests.doubles import Counted, Pictured, caller
-from tests.receiver import TOPIC, Receiver
-from tests.servers.processes import NoServer
-from tests.servers.rabbitmq import Cluster, installed, local_cluster
+from tests.contract.broker.backends import Recorder, eventually, message, published, queue
+from tests.support.fakes.doubles import Counted, Pictured, caller
+from tests.support.rigs.receiver import TOPIC, Receiver
+from tests.support.servers.processes import NoServer
+from tests.support.servers.rabbitmq import Cluster, installed, local_cluster
 
 pytestmark = pytest.mark.rabbitmq
 

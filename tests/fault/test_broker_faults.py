@@ -22,8 +22,8 @@ from tests.fault.scene import (
     scene,
     wait_kept,
 )
-from tests.servers.processes import LOOPBACK, wait_for
-from tests.servers.rabbitmq import Cluster
+from tests.support.servers.processes import LOOPBACK, wait_for
+from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.pods import Sidecar
 from tests.fault.scene import Scene, lasting, scene
-from tests.servers.rabbitmq import Cluster, Node
-from tests.servers.redis import RedisServer
+from tests.support.processes.pods import Sidecar
+from tests.support.servers.rabbitmq import Cluster, Node
+from tests.support.servers.redis import RedisServer
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 20)
 MOST_SILENT = 15.0

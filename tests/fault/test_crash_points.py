@@ -22,8 +22,8 @@ from meshq.core.message import Response
 from meshq.core.selectors import parse_address
 from meshq.ports import Publication
 from tests.fault.crash_world import CrashWorld, Victim
-from tests.still_disk import StillDisk
-from tests.virtual_time import pass_time, run
+from tests.support.fakes.disk import StillDisk
+from tests.support.virtual_time import pass_time, run
 
 Told = Callable[[CrashWorld], Coroutine[Any, Any, None]]
 

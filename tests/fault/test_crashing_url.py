@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.dev_mesh import ask
-from tests.e2e.example_mesh import running_example
+from tests.support.processes.dev_mesh import ask
+from tests.support.processes.example_mesh import running_example
 
 SECONDS = float(os.environ.get("CRASHING_SECONDS") or 10)
 CRASHES = {

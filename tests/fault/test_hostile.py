@@ -18,14 +18,14 @@ import redis
 from meshq.core import topology
 from meshq.core.names import OPERATOR
 from meshq.core.policy import Policy
-from tests.e2e.pods import Pod, mesh
 from tests.fault.hostile import NAME, OfBroker, OfRedis
 from tests.fault.scene import lasting
-from tests.registries import put_policies
-from tests.servers.processes import wait_for
-from tests.servers.rabbitmq import Cluster
-from tests.servers.redis import RedisServer
-from tests.users import RedisUsers, broker_users
+from tests.support.processes.pods import Pod, mesh
+from tests.support.registries import put_policies
+from tests.support.servers.processes import wait_for
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisServer
+from tests.support.users import RedisUsers, broker_users
 
 SECONDS = float(os.environ.get("HOSTILE_SECONDS") or (60 if os.environ.get("CI") else 15))
 SEED = int(os.environ.get("HOSTILE_SEED") or random.randrange(10**6))

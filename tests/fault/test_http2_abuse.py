@@ -9,9 +9,8 @@ from h2.settings import SettingCodes
 
 from meshq.adapters.http.connection import HTTP2
 from meshq.core.http import HttpResponse
-from tests.doubles import until
-from tests.gateway_rig import World, run
-from tests.http2_client import (
+from tests.support.fakes.doubles import until
+from tests.support.http2_client import (
     CONTINUATION,
     END_HEADERS,
     END_STREAM,
@@ -22,7 +21,8 @@ from tests.http2_client import (
     WINDOW_UPDATE,
     frame,
 )
-from tests.http_tools import PATIENCE, connected, within
+from tests.support.http_tools import PATIENCE, connected, within
+from tests.support.rigs.gateway_rig import World, run
 
 ROUTES = """
 listeners: [{port: PORT, http2: true}]

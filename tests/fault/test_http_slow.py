@@ -13,8 +13,18 @@ from meshq.adapters.http.connection import LARGE, READ_AHEAD, Connection
 from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse
 from meshq.ports import Exchange
-from tests.doubles import turn
-from tests.http_tools import LOOPS, QUICK, Handler, MemoryOwner, MemoryTransport, connected, echo, serving, within
+from tests.support.fakes.doubles import turn
+from tests.support.http_tools import (
+    LOOPS,
+    QUICK,
+    Handler,
+    MemoryOwner,
+    MemoryTransport,
+    connected,
+    echo,
+    serving,
+    within,
+)
 
 HEAD = b"POST / HTTP/1.1\r\nHost: localhost\r\n"
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.load import Load, assert_nothing_twice, load
-from tests.e2e.pods import Answer, Mesh, Pod, Sidecar, environment, mesh
-from tests.servers.processes import ServerProcess
-from tests.servers.rabbitmq import Cluster
-from tests.servers.redis import RedisServer
+from tests.support.processes.load import Load, assert_nothing_twice, load
+from tests.support.processes.pods import Answer, Mesh, Pod, Sidecar, environment, mesh
+from tests.support.servers.processes import ServerProcess
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisServer
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

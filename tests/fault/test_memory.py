@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.pods import Answer, Sidecar, ask, mesh
-from tests.servers.processes import wait_for
+from tests.support.processes.pods import Answer, Sidecar, ask, mesh
+from tests.support.servers.processes import wait_for
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.pods import ROOT, ask, environment
 from tests.fault.durable_load import Target
 from tests.fault.scene import TARGETS, scene
+from tests.support.processes.pods import ROOT, ask, environment
 
 NEXT = Path(__file__).parent / "next_release"
 WAITED = Target("/v1/call/orders/work", {"Meshq-Timeout": "50s"})

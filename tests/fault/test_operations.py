@@ -1,6 +1,6 @@
 """Some operations, drawn from a seed, with real processes: `meshq signals` scales Deployments, whose pods are sidecars, while majors replace
 each other, pods are lost, and Redis and the broker's statistics are away. Every call is answered. `make operations SECONDS=600 SEED=7` is the
-long run, after a week in virtual time (tests/unit/test_operations.py)."""
+long run, after a week in virtual time (tests/fault/test_operations_simulated.py)."""
 
 import os
 import random
@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 from meshq.core.policy_parsing import parse_policy
-from tests.e2e.pods import Mesh, Pod, Sidecar, mesh
-from tests.e2e.signals_process import in_a_thread
 from tests.fault.test_signals_faults import fronted
-from tests.kube_api import KubeApi, serving
-from tests.operations import EVENTS_A_DAY, SEED, drawn
-from tests.registries import put_policies
-from tests.servers.rabbitmq import Cluster
-from tests.servers.redis import RedisServer
-from tests.told_http import Told
+from tests.support.fakes.http_node import Told
+from tests.support.fakes.kube_api import KubeApi, serving
+from tests.support.operations import EVENTS_A_DAY, SEED, drawn
+from tests.support.processes.pods import Mesh, Pod, Sidecar, mesh
+from tests.support.processes.signals import in_a_thread
+from tests.support.registries import put_policies
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisServer
 
 SECONDS = float(os.environ.get("OPERATIONS_SECONDS") or 40)
 """Of real time, with real processes."""

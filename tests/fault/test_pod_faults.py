@@ -7,10 +7,10 @@ import pytest
 
 from tests.fault.durable_load import SELDOM
 from tests.fault.scene import TARGETS, Scene, scene, wait_kept
-from tests.servers.faketime import SteppedClock
-from tests.servers.processes import wait_for
-from tests.servers.rabbitmq import Cluster
-from tests.servers.redis import RedisServer
+from tests.support.servers.faketime import SteppedClock
+from tests.support.servers.processes import wait_for
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisServer
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

@@ -13,10 +13,10 @@ from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.core.topology import CALLS, Binding, Queue, Topology
 from meshq.ports import Published
-from tests.contract.broker_rigs import SECONDS, eventually, message, published, queue
+from tests.contract.broker.backends import SECONDS, eventually, message, published, queue
 from tests.fault.scene import leaders, wait_kept
-from tests.servers.processes import LOOPBACK
-from tests.servers.rabbitmq import Cluster, Node
+from tests.support.servers.processes import LOOPBACK
+from tests.support.servers.rabbitmq import Cluster, Node
 
 pytestmark = pytest.mark.rabbitmq
 

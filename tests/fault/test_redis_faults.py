@@ -19,9 +19,9 @@ from meshq.core.instances import Instance, Load, Snapshot, State
 from meshq.core.names import parse_version
 from meshq.ports import OnceState, RegistryAway, StoreAway
 from tests.fault.proxy import proxies
-from tests.servers.processes import LOOPBACK, free_port
-from tests.servers.redis import RedisDatabases
-from tests.servers.redis_sets import Node, Sentinel, key_slot, redis_cluster
+from tests.support.servers.processes import LOOPBACK, free_port
+from tests.support.servers.redis import RedisDatabases
+from tests.support.servers.redis_sets import Node, Sentinel, key_slot, redis_cluster
 
 pytestmark = pytest.mark.redis
 

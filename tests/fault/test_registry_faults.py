@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.pods import Mesh, Pod, Sidecar, ask, mesh
-from tests.servers.faketime import SteppedClock
-from tests.servers.redis import RedisServer
+from tests.support.processes.pods import Mesh, Pod, Sidecar, ask, mesh
+from tests.support.servers.faketime import SteppedClock
+from tests.support.servers.redis import RedisServer
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from meshq import Context, Mesh, Problem, Service, SyncMesh
-from tests.contract.sdk_rig import WAYS
-from tests.e2e import pods
-from tests.servers.processes import free_port
+from tests.contract.sdk.sdk_rig import WAYS
+from tests.support.processes import pods
+from tests.support.servers.processes import free_port
 
 SECONDS = 60
 

@@ -12,10 +12,10 @@ import pytest
 
 from meshq import Mesh
 from meshq.core.pace import FIRST
-from tests.contract.sdk_rig import WAYS
-from tests.e2e import pods
+from tests.contract.sdk.sdk_rig import WAYS
 from tests.fault.checker import check
-from tests.servers.processes import ServerProcess, free_port, wait_for
+from tests.support.processes import pods
+from tests.support.servers.processes import ServerProcess, free_port, wait_for
 
 AT_ONCE, ALL = 200, 500
 SECONDS = 60

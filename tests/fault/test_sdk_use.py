@@ -13,7 +13,6 @@ from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from functools import partial
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -21,11 +20,11 @@ import pytest
 
 from meshq import Mesh, Problem, SyncMesh
 from meshq.sdk.transport.http import MOST
-from tests.contract.sdk_rig import WAYS, World, embedded, world
-from tests.e2e.pods import ask, environment
-from tests.servers.processes import wait_for
+from tests.contract.sdk.sdk_rig import WAYS, World, embedded, world
+from tests.support import ROOT
+from tests.support.processes.pods import ask, environment
+from tests.support.servers.processes import wait_for
 
-ROOT = Path(__file__).parents[2]
 SECONDS = 60
 
 

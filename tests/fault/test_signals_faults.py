@@ -11,13 +11,13 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.e2e.pods import PATIENCE, Mesh, mesh
-from tests.e2e.signals_process import AT_ONCE, Keda, Signals, Stubs, signals, stubs
-from tests.servers.management import Management
-from tests.servers.processes import LOOPBACK, wait_for
-from tests.servers.rabbitmq import Cluster
-from tests.servers.redis import RedisServer
-from tests.told_http import Asked, Told, telling
+from tests.support.fakes.http_node import Asked, Told, telling
+from tests.support.processes.pods import PATIENCE, Mesh, mesh
+from tests.support.processes.signals import AT_ONCE, Keda, Signals, Stubs, signals, stubs
+from tests.support.servers.management import Management
+from tests.support.servers.processes import LOOPBACK, wait_for
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis import RedisServer
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 

@@ -10,9 +10,9 @@ from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.core import topology
 from meshq.core.topology import Topology
-from tests.contract.broker_rigs import eventually
-from tests.servers.rabbitmq import Cluster
-from tests.spool_rig import ORDERS, WORK, Sidecar, first_of_each, inbox_of, numbers, work
+from tests.contract.broker.backends import eventually
+from tests.support.rigs.spool_rig import ORDERS, WORK, Sidecar, first_of_each, inbox_of, numbers, work
+from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -12,8 +12,8 @@ import pytest
 
 from meshq.adapters.spool.disk import DiskSpool
 from meshq.ports import Spooled
-from tests.contract.broker_rigs import eventually
-from tests.spools import appended, filled, ids, left, life, publication, taken
+from tests.contract.broker.backends import eventually
+from tests.support.spools import appended, filled, ids, left, life, publication, taken
 
 
 class Disk:

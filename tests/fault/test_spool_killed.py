@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 from meshq.adapters.spool.disk import DiskSpool
-from tests.spools import ids, life, taken
+from tests.support import ROOT
+from tests.support.spools import ids, life, taken
 
 SEED = 1
 KILLS = 8
@@ -16,7 +17,7 @@ def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], se
     """(acknowledged, removed) by a process that was killed after it had written so many lines, or a few more."""
     command = [sys.executable, "-m", "tests.fault.spool_process", str(directory), str(first)]
     added, removed = set[int](), set[int]()
-    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=Path(__file__).parents[2]) as running:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as running:
         assert running.stdout is not None
         for count, line in enumerate(running.stdout):
             if count == lines:

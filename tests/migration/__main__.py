@@ -24,10 +24,10 @@ from typing import Any
 
 from ruamel.yaml import YAML
 
-from tests.e2e.pods import PATIENCE, Mesh, Sidecar, ask, environment, mesh
-from tests.servers.find import own_rabbitmq, own_redis
-from tests.servers.processes import ServerProcess, free_port, listening, wait_for
-from tests.servers.rabbitmq import Cluster
+from tests.support.processes.pods import PATIENCE, Mesh, Sidecar, ask, environment, mesh
+from tests.support.servers.find import own_rabbitmq, own_redis
+from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
+from tests.support.servers.rabbitmq import Cluster
 
 SHOP = Path(__file__).parent / "shop"
 BUILT = SHOP.parents[2] / "build" / "migration"

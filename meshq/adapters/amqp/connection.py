@@ -1,7 +1,7 @@
 """One AMQP connection: pika's, without pika's codec on the hot path.
 
 pika logs in, negotiates, sends heartbeats and runs every channel operation. This module changes four
-things of pika's AsyncioConnection. tests/unit/test_amqp_connection.py fails if a new release of pika moves what they
+things of pika's AsyncioConnection. tests/unit/adapters/amqp/test_connection.py fails if a new release of pika moves what they
 rely on:
 
 - The event loop opens the socket, and its transport carries the stream. pika's transport reads 4 KiB at a time and

@@ -1,0 +1,1 @@
+"""Benchmarks: `make bench`. They may import tests.support."""

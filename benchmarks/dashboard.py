@@ -1,0 +1,62 @@
+"""`make bench-dashboard`: the memory of the dashboard, each minute, while it stays open in Chromium over the busy example shop.
+
+The page keeps what it was told of the last ten minutes. So its memory may grow for that long, and has to stay as it is from then on.
+"""
+
+import argparse
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from shutil import copytree, ignore_patterns
+from typing import TYPE_CHECKING
+
+from benchmarks.measure import Host
+from scripts.docs.screenshots import SHOP, WIDE
+from tests.support.browser import browser_page
+from tests.support.processes.dev_mesh import running
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
+
+USUAL, BUSY = "RATE: 8", "RATE: 50"
+"""Calls a second, in the shop's mesh.yaml."""
+
+
+def main(arguments: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--minutes", type=int, default=30)
+    parser.add_argument("--page", default="", help="another page than the first: queues, services, topic/orders.v1")
+    given = parser.parse_args(arguments)
+    with tempfile.TemporaryDirectory() as folder:
+        shop = Path(folder) / "shop"
+        copytree(SHOP, shop, ignore=ignore_patterns(".meshq"))
+        text = (shop / "mesh.yaml").read_text()
+        assert USUAL in text
+        (shop / "mesh.yaml").write_text(text.replace(USUAL, BUSY))
+        with running(shop, "--control-port", "0") as dev, browser_page(viewport=WIDE) as page:
+            dev.wait_for("all 6 apps are ready")
+            page.goto(f"{dev.control}/#/{given.page}")
+            for minute in range(given.minutes + 1):
+                page.wait_for_selector('#link:text-is("Live")')
+                print(f"{minute:3} min  {_memory(page)}", flush=True)
+                page.wait_for_timeout(60_000 if minute < given.minutes else 0)
+
+
+def _memory(page: "Page") -> str:
+    """What is left after a collection of garbage, and what the processes that draw pages take."""
+    session = page.context.new_cdp_session(page)
+    session.send("HeapProfiler.collectGarbage")
+    heap = session.send("Runtime.getHeapUsage")["usedSize"] / 2**20
+    nodes = session.send("Memory.getDOMCounters")["nodes"]
+    session.detach()
+    assert page.context.browser is not None
+    session = page.context.browser.new_browser_cdp_session()
+    processes = session.send("SystemInfo.getProcessInfo")["processInfo"]
+    session.detach()
+    drawing = sum(Host.rss_mb(process["id"]) for process in processes if process["type"] == "renderer")
+    return f"{heap:6.1f} MB in JavaScript  {nodes:6,} nodes  {drawing:5.0f} MB in all"
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,174 @@
+"""POSTs over kept-alive connections, one a caller, by as little code as Python needs for it: a closed loop for some seconds, or
+so many messages with `--count`, which fills a queue and prints nothing."""
+
+import argparse
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import cast
+
+import httptools
+import uvloop
+from hpack import Encoder
+
+from benchmarks.measure import BODY, closed_loop
+from meshq.adapters.http.connection import HTTP2
+
+DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
+END, END_HEADERS = 1, 4
+OK = b"\x88"
+"""`:status: 200` in a compressed header, at its beginning."""
+
+
+class Caller(asyncio.Protocol):
+    """One connection with one call at a time."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._parser = httptools.HttpResponseParser(self)
+        self._body = b""
+        self._answered: asyncio.Future[tuple[int, bytes]]
+
+    def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
+        self._answered = asyncio.get_running_loop().create_future()
+        self._transport.write(request)
+        return self._answered
+
+    def data_received(self, data: bytes) -> None:
+        self._parser.feed_data(data)
+
+    def on_body(self, body: bytes) -> None:
+        self._body += body
+
+    def on_message_complete(self) -> None:
+        body, self._body = self._body, b""
+        self._answered.set_result((self._parser.get_status_code(), body))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if not self._answered.done():
+            self._answered.set_exception(error or ConnectionError("closed"))
+
+
+class Http2Caller(Caller):
+    """The same in HTTP/2. What it sends is as short as a browser's second request: the server knows the fields already."""
+
+    def __init__(self, path: str, port: int) -> None:
+        encoder = Encoder()
+        fields = [(":method", "POST"), (":scheme", "http"), (":authority", f"localhost:{port}"), (":path", path)]
+        fields += [("content-type", "application/json"), ("content-length", str(len(BODY)))]
+        self._first, self._later = encoder.encode(fields), encoder.encode(fields)
+        self._stream = 1
+        self._data = b""
+        self._status = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._transport.write(HTTP2 + _frame(SETTINGS) + _frame(WINDOW_UPDATE, (2**30).to_bytes(4, "big")))
+
+    def call(self, request: bytes) -> "asyncio.Future[tuple[int, bytes]]":
+        """`request` is the body."""
+        header = self._first if self._stream == 1 else self._later
+        frames = _frame(HEADERS, header, self._stream, END_HEADERS) + _frame(DATA, request, self._stream, END)
+        self._stream += 2
+        return super().call(frames)
+
+    def data_received(self, data: bytes) -> None:
+        self._data += data
+        while len(self._data) >= 9 and len(self._data) >= (end := 9 + int.from_bytes(self._data[:3], "big")):
+            kind, flags, payload = self._data[3], self._data[4], self._data[9:end]
+            self._data = self._data[end:]
+            if kind == HEADERS:
+                self._status = 200 if OK in payload[:3] else 0
+            elif kind == DATA:
+                self._body += payload
+                if flags & END:
+                    body, self._body = self._body, b""
+                    self._answered.set_result((self._status, body))
+            elif kind == SETTINGS and not flags:
+                self._transport.write(_frame(SETTINGS, flags=1))
+
+
+def _frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int = 0) -> bytes:
+    return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
+
+
+def _echoed(status: int, body: bytes) -> bool:
+    return status == 200 and body == BODY
+
+
+def _accepted(status: int, body: bytes) -> bool:
+    """Every one of them, and each has a queue."""
+    return status == 202 and b'"refused"' not in body and b'"subscribers": 0' not in body
+
+
+def batch(size: int) -> bytes:
+    """So many CloudEvents, each with BODY for its data."""
+    data = json.loads(BODY)
+    common = {"specversion": "1.0", "source": "/bench", "type": "bench.happened", "datacontenttype": "application/json"}
+    return json.dumps([{**common, "id": str(number), "data": data} for number in range(size)]).encode()
+
+
+def _request(port: int, path: str, fields: list[str], content_type: str, body: bytes) -> bytes:
+    length = f"Content-Length: {len(body)}"
+    lines = [f"POST {path} HTTP/1.1", f"Host: localhost:{port}", f"Content-Type: {content_type}", length, *fields]
+    return "\r\n".join([*lines, "", ""]).encode() + body
+
+
+async def repeated(call: Callable[[], Awaitable[None]], concurrency: int, times: int) -> None:
+    left = times
+
+    async def caller() -> None:
+        nonlocal left
+        while left > 0:
+            left -= 1
+            await call()
+
+    await asyncio.gather(*(caller() for _ in range(concurrency)))
+
+
+async def load(arguments: argparse.Namespace) -> None:
+    loop = asyncio.get_running_loop()
+    port, concurrency, size = arguments.port, arguments.concurrency, arguments.batch
+    make = partial(Http2Caller, arguments.path, port) if arguments.http2 else Caller
+    free = [(await loop.create_connection(make, "127.0.0.1", port))[1] for _ in range(concurrency)]
+    if arguments.http2:
+        request = BODY
+    elif size:
+        request = _request(port, arguments.path, [], "application/cloudevents-batch+json", batch(size))
+    else:
+        fields = ["Prefer: respond-async"] if arguments.durable else []
+        request = _request(port, arguments.path, fields, "application/json", BODY)
+    right = _accepted if size or arguments.durable else _echoed
+
+    async def one() -> None:
+        caller = free.pop()
+        status, body = await caller.call(request)
+        free.append(caller)
+        if not right(status, body):
+            raise RuntimeError(f"not the answer: {status} {body[:300]!r}")
+
+    messages = size or 1
+    if arguments.count:
+        await repeated(one, concurrency, -(-arguments.count // messages))
+    else:
+        await closed_loop(one, concurrency, arguments.seconds, messages)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("port", type=int)
+    parser.add_argument("path")
+    parser.add_argument("--concurrency", type=int, default=1)
+    parser.add_argument("--seconds", type=float, default=5.0)
+    parser.add_argument(
+        "--durable", action="store_true", help="expect 202; for what is not a batch, with respond-async"
+    )
+    parser.add_argument("--http2", action="store_true", help="only for waited calls")
+    parser.add_argument("--batch", type=int, default=0, help="so many events in each POST")
+    parser.add_argument("--count", type=int, default=0, help="end after so many messages, a whole number of batches")
+    uvloop.run(load(parser.parse_args()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Maintenance scripts: generated documentation, broker definitions and the release build."""

@@ -1,0 +1,294 @@
+"""docs/settings.md and docs/mesh-yaml.md, made from the definitions in the code: `make pages`.
+
+The meaning of a setting is the text under its field, the type and the bounds are what the rules check. Who reads a variable is found in
+the sources: each program that has the variable's name as a value of its own.
+"""
+
+import ast
+import inspect
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import MISSING, fields
+from enum import Enum
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+from annotated_types import Ge, Le
+from pydantic import BaseModel
+from pydantic_core import PydanticUndefined
+
+from meshq.core.names import EventAddress, Version
+from meshq.core.policy import RetryPolicy
+from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.selectors import Address
+from meshq.core.subscriptions import Subscription
+from meshq.core.units import show_duration_ms
+from meshq.dev import meshfile
+from meshq.dev.plan import FOR_ALL_SIDECARS
+from meshq.settings import rules
+from meshq.settings.values import Settings
+from scripts.docs.variables import OTHERS
+
+ROOT = Path(__file__).parents[2]
+SETTINGS = ROOT / "docs" / "settings.md"
+MESH_YAML = ROOT / "docs" / "mesh-yaml.md"
+
+READERS = {
+    "meshq/settings/servers.py": ("control", "signals"),
+    "meshq/control/": ("control",),
+    "meshq/cli/control.py": ("control",),
+    "meshq/cli/programs.py": (),  # a gateway reads all settings of a sidecar
+    "meshq/scaling/": ("signals",),
+    "meshq/sdk/": ("SDK",),
+    "meshq/cli/": ("command line",),
+}
+"""Which program a source belongs to; the first line that fits counts."""
+ORDER = ("sidecar", "control", "signals", "command line", "SDK")
+
+PORTS = ("to 65535", "to 65533")
+"""How the bounds of a port end; that of a sidecar has two more behind it."""
+KINDS = {
+    str: "text",
+    int: "number",
+    bool: "`0` or `1`",
+    Path: "path",
+    Version: "version",
+    RetryPolicy: "attempts and delays",
+    Address: "service",
+    EventAddress: "event",
+    Subscription: "subscription",
+    meshfile.App: "app",
+    ScalingPolicy: "map, see below",
+}
+
+
+# --- what the definitions say --------------------------------------------------------------------------------------------------
+
+
+def meanings(definition: type) -> dict[str, str]:
+    """Field -> the text under it."""
+    (tree,) = ast.parse(inspect.getsource(definition)).body
+    assert isinstance(tree, ast.ClassDef)
+    found = {}
+    for field, below in zip(tree.body, tree.body[1:], strict=False):
+        if (
+            isinstance(field, ast.AnnAssign)
+            and isinstance(field.target, ast.Name)
+            and isinstance(below, ast.Expr)
+            and isinstance(below.value, ast.Constant)
+        ):
+            found[field.target.id] = " ".join(str(below.value.value).split())
+    return found
+
+
+def kind(rule: Any, constraints: Sequence[Any] = ()) -> str:
+    """A type and its constraints in words: `duration up to 20m`."""
+    if hasattr(rule, "__metadata__"):
+        return kind(get_args(rule)[0], (*rule.__metadata__, *constraints))
+    if get_origin(rule) is Literal:
+        return ", ".join(f"`{choice}`" for choice in get_args(rule) if choice)
+    if inspect.isclass(rule) and issubclass(rule, Enum):
+        return ", ".join(f"`{choice.value}`" for choice in rule)
+    arguments = [each for each in get_args(rule) if each not in (type(None), Ellipsis)]
+    if get_origin(rule) in (tuple, list):
+        return "list" if arguments[0] in (str, Any) else f"list of {kind(arguments[0])}s"
+    if len(arguments) == 2:
+        return f"map of {kind(arguments[0])} to {kind(arguments[1])}"
+    if arguments:  # a value or None
+        return kind(arguments[0], constraints)
+    bounds = _bounds(constraints)
+    return "port" if bounds.endswith(PORTS) else KINDS[rule] + bounds
+
+
+def _bounds(constraints: Sequence[Any]) -> str:
+    flat = [part for each in constraints for part in getattr(each, "metadata", [each])]
+    least = next((each.ge for each in flat if isinstance(each, Ge)), None)
+    most = next((each.le for each in flat if isinstance(each, Le)), None)
+    if most is None:
+        return f" from {least}" if least else ""
+    return f" up to {most}" if not least else f" from {least} to {most}"
+
+
+def _duration(seconds: float) -> str:
+    return show_duration_ms(round(seconds * 1000))
+
+
+def _size(number: int) -> str:
+    unit, divisor = ("MiB", 2**20) if number % 2**20 == 0 else ("KiB", 2**10)
+    return f"{number // divisor} {unit}"
+
+
+def default(value: Any, shown_kind: str) -> str:
+    """As one writes it in the environment."""
+    if value in (MISSING, PydanticUndefined):
+        return "required"
+    if isinstance(value, Enum):
+        value = value.value
+    if isinstance(value, bool):
+        return f"`{int(value)}`" if "`0`" in shown_kind else f"`{str(value).lower()}`"
+    if isinstance(value, RetryPolicy):
+        return f"`{value.attempts}:{','.join(map(_duration, value.delays))}`"
+    if value in (None, "", (), {}):
+        return ""
+    if shown_kind.startswith("duration"):
+        return f"`{_duration(value)}`"
+    if shown_kind.startswith("size"):
+        return f"`{_size(value).replace(' ', '')}`"
+    return f"`{str(value).removesuffix(':')}`"
+
+
+# --- who reads a variable ---------------------------------------------------------------------------------------------------
+
+
+def readers() -> dict[str, list[str]]:
+    """Variable -> the programs that read it."""
+    found: dict[str, set[str]] = defaultdict(set)
+    for name in Settings.__dataclass_fields__:
+        found[f"MESHQ_{name.upper()}"].add("sidecar")
+    for source in sorted((ROOT / "meshq").rglob("*.py")):
+        place = source.relative_to(ROOT).as_posix()
+        programs = next((programs for prefix, programs in READERS.items() if place.startswith(prefix)), ())
+        if place != "meshq/settings/rules.py":
+            for variable in _named(source):
+                found[variable].update(programs)
+    found["MESHQ_CONFIG"].add("sidecar")  # rules.py reads it, which names all the others too
+    return {variable: [program for program in ORDER if program in found[variable]] for variable in found}
+
+
+def _named(source: Path) -> Iterator[str]:
+    for node in ast.walk(ast.parse(source.read_text())):
+        if (
+            isinstance(node, ast.Constant)
+            and isinstance(node.value, str)
+            and re.fullmatch("MESHQ_[A-Z_]*[A-Z]", node.value)
+        ):
+            yield node.value
+
+
+# --- the pages --------------------------------------------------------------------------------------------------------------
+
+
+def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
+
+
+def settings_page() -> str:
+    read_by, meaning = readers(), meanings(Settings)
+    own = []
+    for field in fields(Settings):
+        variable = f"MESHQ_{field.name.upper()}"
+        shown = rules.RULES[field.name].kind
+        usual = field.default if field.default_factory is MISSING else field.default_factory()
+        others = ", ".join(program for program in read_by[variable] if program != "sidecar")
+        own.append([f"`{variable}`", shown, default(usual, shown), meaning[field.name], others])
+    besides = [
+        [f"`{name}`", variable.kind, variable.default, variable.meaning, ", ".join(read_by[name])]
+        for name, variable in OTHERS.items()
+    ]
+    return SETTINGS_PAGE.format(
+        own=table(["variable", "type", "default", "meaning", "also read by"], own),
+        besides=table(["variable", "type", "default", "meaning", "read by"], besides),
+    )
+
+
+def mesh_yaml_page() -> str:
+    return MESH_YAML_PAGE.format(
+        head=_keys(meshfile.MeshFile),
+        app=_keys(meshfile.App),
+        scale=_scale_keys(),
+        least=meshfile.LEAST.rstrip(),
+        passed=", ".join(f"`{name}`" for name in sorted(FOR_ALL_SIDECARS)),
+    )
+
+
+def _keys(model: type[BaseModel]) -> str:
+    meaning, rows = meanings(model), []
+    for name, field in model.model_fields.items():
+        if name in meaning:  # a key without a meaning is one that the file refuses, with a reason
+            shown = kind(field.annotation, field.metadata).replace("`0` or `1`", "`true` or `false`")
+            usual = field.get_default(call_default_factory=True)
+            rows.append([f"`{field.alias}`", shown, default(usual, shown), meaning[name]])
+    return table(["key", "type", "default", "meaning"], rows)
+
+
+def _scale_keys() -> str:
+    meaning, rows = meanings(ScalingPolicy), []
+    for field in fields(ScalingPolicy):
+        shown = "number" if field.name in ("min", "max", "quantile") else "duration"
+        usual = f"`{field.default}`" if shown == "number" else default(field.default, shown)
+        rows.append([f"`{field.name}`", shown, usual, meaning[field.name]])
+    return table(["key", "type", "default", "meaning"], rows)
+
+
+SETTINGS_PAGE = """\
+For everybody who runs a sidecar, the control API or the scaling signals: every environment variable of meshq.
+
+<!-- Made by `make pages` from meshq/settings/: change the texts there. -->
+
+# Settings
+
+A program that finds a wrong setting names every fault at once and ends with exit code 64.
+
+- A duration is `250ms`, `2s`, `1m`, `1h` or `1d`; a size `64KiB`, `4MiB` or a number of bytes. Lists are separated by commas.
+- A service is written as in a call: `orders`, `orders@2`, `orders@^2.1`. An event is `payments.settled` or `payments.settled@2`.
+- A variable that is set and empty counts as not set.
+- The last column says which programs read a variable: the sidecar, `meshq control`, `meshq signals`, other commands of `meshq`, or an app
+  with the SDK.
+- Traces are set up by the variables of OpenTelemetry: [Operating](operating.md#traces).
+
+## The sidecar
+
+The sidecar also reads these settings from the YAML file that `MESHQ_CONFIG` names. The names there are in camelCase and without the
+prefix: `MESHQ_APP_PORT` is `appPort`. The environment wins over the file.
+
+{own}
+
+## Other programs
+
+{besides}
+"""
+
+MESH_YAML_PAGE = """\
+For developers who run several apps on one machine: every key of the `mesh.yaml` that `meshq dev` reads.
+
+<!-- Made by `make pages` from meshq/dev/meshfile.py: change the texts there. -->
+
+# mesh.yaml
+
+The smallest file:
+
+```yaml
+{least}
+```
+
+[examples/shop/mesh.yaml](../examples/shop/mesh.yaml) is a longer one with comments. `meshq dev` names every fault in the file at once, with
+its line.
+
+{head}
+
+## An app
+
+{app}
+
+Besides `$PORT` an app gets the URL of each other service, such as `$ORDERS_URL`, and `$ORDERS_V1_URL` where a service has several major
+versions. A name in `env` wins over these. `$MESHQ_URL` is the app's own sidecar.
+
+At the end `meshq dev` stops the apps in the order of the file, those that serve nothing first. Each can still call the others while it stops.
+Messages in `.meshq/` are there again at the next start.
+
+## scale
+
+{scale}
+
+## Settings of the sidecars
+
+These variables hold for all sidecars if `meshq dev` is started with them: {passed}.
+[settings.md](settings.md) says what they mean.
+"""
+
+
+def pages() -> dict[Path, str]:
+    """File -> what it has to hold."""
+    return {SETTINGS: settings_page(), MESH_YAML: mesh_yaml_page()}

@@ -1,0 +1,67 @@
+"""`meshq check --pre` on real servers."""
+
+import pytest
+from typer.testing import CliRunner
+
+from meshq.cli.main import app
+from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.redis_sets import tls_redis
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
+
+
+def urls(cluster: Cluster, vhost: str, redis_url: str) -> dict[str, str]:
+    host, port = cluster.management.addresses[0]
+    return {
+        "MESHQ_BROKER_URL": cluster.url(vhost),
+        "MESHQ_REGISTRY_URL": redis_url,
+        "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
+    }
+
+
+def test_it_looks_at_both_servers(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
+    environment = urls(rabbitmq, vhost, redis_url)
+    done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+    assert done.exit_code == 0, done.stdout
+    for line in (
+        f"√ the virtual host {vhost} is there",
+        "√ it takes messages of 4 MiB",
+        "√ every queue has a majority",
+        "√ it keeps every key",
+    ):
+        assert line in done.stdout.splitlines()
+    assert done.stdout.endswith("Status check results are √\n")
+
+    environment["MESHQ_BROKER_URL"] = rabbitmq.url("no-such-host")
+    environment["MESHQ_REGISTRY_URL"] = "redis://127.0.0.1:1"
+    done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+    assert done.exit_code == 1
+    assert "× there is no virtual host no-such-host" in done.stdout.splitlines()
+    assert "× it cannot be looked at" in done.stdout.splitlines()
+
+
+@pytest.mark.docker
+def test_it_names_the_limits_of_a_small_managed_broker(rabbitmq4: Cluster, redis_url: str) -> None:
+    vhost = rabbitmq4.new_vhost()
+    arguments = ["check", "--pre", "--services", "300"]
+    done = CliRunner(env=urls(rabbitmq4, vhost, redis_url)).invoke(app, arguments)
+    rabbitmq4.delete_vhost(vhost)
+    for found in (
+        "‼ it takes no messages of 4 MiB",
+        "‼ the policy plan limits queues of the mesh (max-length)",
+        f"and {vhost} may have 1000",
+    ):
+        assert found in done.stdout
+
+
+def test_certificates_that_end_soon_or_are_of_strangers() -> None:
+    with tls_redis() as server:
+        where = server.url.removeprefix("rediss://")
+        files = {"MESHQ_TLS_CERT": str(server.cert), "MESHQ_TLS_KEY": str(server.key)}
+        for ca, said in (
+            ({"MESHQ_TLS_CA": str(server.ca)}, f"‼ the certificate of {where} ends on "),
+            ({}, f"× the certificate of {where} is not good"),
+        ):
+            environment = {"MESHQ_BROKER_URL": "amqp://127.0.0.1:1", "MESHQ_REGISTRY_URL": server.url, **files, **ca}
+            done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
+            assert said in done.stdout

@@ -1,0 +1,88 @@
+"""A subscription that ends: what was acknowledged last is acknowledged too, wherever the queue's leader is, and no call that came meanwhile
+seems to have been begun."""
+
+import asyncio
+
+import pytest
+
+from meshq.core.topology import call_queue
+from meshq.ports import Delivery
+from tests.contract.broker.backends import RabbitRig, Recorder, message, published, queue
+from tests.support.servers.rabbitmq import Cluster
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.long]  # over three nodes
+
+MANY, AFTER = 300, 50
+
+
+async def test_what_is_acknowledged_at_the_very_end_does_not_come_again(rabbitmq: Cluster, vhost: str) -> None:
+    rigs = [RabbitRig(f"{url}/{vhost}") for url in each_node(rabbitmq.url(vhost))]
+    try:
+        owner = await rigs[0].connect()
+        await owner.declare(queue("work"))
+        for rig in rigs:  # the leader is at one of them: to the others it is remote
+            client = await rig.connect()
+            await published(owner, *(message("work", ident=f"m{number}") for number in range(MANY)))
+            first = Recorder[Delivery]()
+            subscription = client.subscribe("work", MANY, first)
+            oldest, *others = await first.count(MANY)
+            subscription.cancel()
+            for each in others:  # one by one, because the oldest holds their order up
+                each.ack()
+            await asyncio.sleep(0)  # they leave
+            oldest.ack()
+            second = Recorder[Delivery]()
+            after = owner.subscribe("work", 2 * MANY, second)
+            for number in range(AFTER):  # one after the other: time enough for what comes again to come
+                await published(owner, message("work", ident=f"after{number}"))
+            got = await second.until(lambda seen: any(each.message_id == f"after{AFTER - 1}" for each in seen))
+            assert [each.message_id for each in got] == [f"after{number}" for number in range(AFTER)]
+            for each in got:
+                each.ack()
+            after.cancel()
+    finally:
+        for rig in rigs:
+            await rig.close()
+
+
+async def test_who_leaves_while_calls_come_all_the_time_marks_none_as_delivered_before(
+    rabbitmq: Cluster, vhost: str
+) -> None:
+    """Too few of them to use up the prefetch, and never a pause."""
+    rig, calls = RabbitRig(rabbitmq.url(vhost)), call_queue("orders.v1")
+    try:
+        leaving, staying = await rig.connect(), await rig.connect()
+        await staying.declare(queue(calls))
+        both = Recorder[Delivery]()
+
+        def take(delivery: Delivery) -> None:
+            delivery.ack()
+            both(delivery)
+
+        subscription = leaving.subscribe(calls, 60_000, take)
+        staying.subscribe(calls, 10, take)
+        sent = 0
+
+        async def call() -> None:
+            nonlocal sent
+            await published(staying, message(calls, ident=f"m{sent}"))
+            sent += 1
+            await both.count(sent)
+
+        for _ in range(10):
+            await call()
+        subscription.cancel()
+        closing = asyncio.create_task(leaving.close())
+        while not closing.done():
+            await call()
+        await call()
+        assert [each.message_id for each in both.seen] == [f"m{number}" for number in range(sent)]
+        assert not any(each.redelivered for each in both.seen)
+    finally:
+        await rig.close()
+
+
+def each_node(url: str) -> list[str]:
+    """`amqp://user:password@a:1,b:2/vhost` -> a URL for each host, without the virtual host."""
+    user, _, rest = url.partition("@")
+    return [f"{user}@{host}" for host in rest.partition("/")[0].split(",")]

@@ -1,0 +1,105 @@
+"""Nodes for a Kubernetes cluster that has none: they start the containers of its pods as the pods' specs say."""
+
+import sys
+from base64 import b64decode
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import docker
+from docker.models.containers import Container
+
+from tests.support.processes.pods import environment
+from tests.support.servers.docker import as_specified
+from tests.support.servers.kubernetes import Cluster
+from tests.support.servers.processes import ServerProcess, wait_for
+
+PATIENCE = 300.0
+FETCH = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1], timeout=60).read().decode())"
+
+
+class Node:
+    def __init__(self, kube: Cluster, folder: Path, stack: ExitStack) -> None:
+        self._kube = kube
+        self._folder = folder
+        self._stack = stack
+
+    def _given(self, pod: dict[str, Any], container: dict[str, Any]) -> tuple[dict[str, str], dict[str, Path]]:
+        """Its variables, and by their paths in the container the folders that are mounted: Secrets."""
+        metadata = pod["metadata"]
+        variables = {
+            each["name"]: each["value"] if "value" in each else metadata["name"] for each in container.get("env", ())
+        }
+        for source in container.get("envFrom", ()):
+            variables |= self._secret(metadata["namespace"], source["secretRef"]["name"])
+        secrets = {
+            each["name"]: each["secret"]["secretName"] for each in pod["spec"].get("volumes", ()) if "secret" in each
+        }
+        folders = {}
+        for mount in container.get("volumeMounts", ()):
+            folder = folders[mount["mountPath"]] = self._folder / metadata["name"] / mount["name"]
+            folder.mkdir(parents=True)
+            for name, text in self._secret(metadata["namespace"], secrets[mount["name"]]).items():
+                (folder / name).write_text(text)
+        return variables, folders
+
+    def _secret(self, namespace: str, name: str) -> dict[str, str]:
+        data = self._kube.get("secret", name, "--namespace", namespace)["data"]
+        return {key: b64decode(value).decode() for key, value in data.items()}
+
+
+class Processes(Node):
+    """They are processes of this machine and share its network, so each needs ports of its own."""
+
+    def run(self, pod: dict[str, Any], container: dict[str, Any], *more: str) -> ServerProcess:
+        given, folders = self._given(pod, container)
+        for path, folder in folders.items():
+            given = {name: value.replace(path, str(folder)) for name, value in given.items()}
+        command = [*container.get("command", ["meshq-sidecar"]), *container.get("args", ()), *more]
+        command[0] = str(Path(sys.executable).parent / command[0])
+        log = self._folder / f"{pod['metadata']['name']}-{container['name']}.log"
+        process = ServerProcess(command, log, environment({"MESHQ_LOG_FORMAT": "text", **given}))
+        self._stack.callback(process.stop)
+        process.start()
+        return process
+
+
+class Containers(Node):
+    """They are containers of Docker. Those of one pod share a network namespace."""
+
+    def __init__(self, kube: Cluster, folder: Path, stack: ExitStack, network: str) -> None:
+        super().__init__(kube, folder, stack)
+        self._network = network
+        self._client = docker.from_env(timeout=PATIENCE)
+        stack.callback(self._client.close)
+        self._started: list[Container] = []
+
+    def run(self, pod: dict[str, Any]) -> list[Container]:
+        """All of the pod, the sidecar first."""
+        found: list[Container] = []
+        for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
+            variables, folders = self._given(pod, container)
+            made = self._client.containers.create(
+                **as_specified(pod["spec"], container),
+                environment=variables,
+                volumes=[f"{folder}:{path}:ro" for path, folder in folders.items()],
+                network_mode=f"container:{found[0].id}" if found else self._network,
+            )
+            self._stack.callback(made.remove, force=True, v=True)
+            made.start()
+            found.append(made)
+        self._started += found
+        return found
+
+    def wait_answer(self, text: str, container: Container, port: int, path: str) -> None:
+        """Until a GET from inside the pod is answered with `text`."""
+
+        def answered() -> bool:
+            code, output = container.exec_run(["python3", "-c", FETCH, f"http://127.0.0.1:{port}{path}"])
+            return code == 0 and text in output.decode()
+
+        try:
+            wait_for(answered, PATIENCE, f"{text} at {path}")
+        except TimeoutError as error:
+            logs = [each.logs(tail=30).decode(errors="replace") for each in self._started]
+            raise TimeoutError("\n---\n".join([str(error), *logs])) from None

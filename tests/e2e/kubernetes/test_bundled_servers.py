@@ -1,0 +1,191 @@
+"""The RabbitMQ and the Redis that the chart brings along, in the containers that its StatefulSets ask for."""
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import docker
+import pytest
+import redis
+import yaml
+from docker.errors import ImageNotFound
+from docker.models.containers import Container
+from docker.models.images import Image
+
+from meshq.kube.install import manifests
+from tests.support.processes.pods import mesh
+from tests.support.servers.docker import as_specified
+from tests.support.servers.management import Management, unique
+from tests.support.servers.processes import wait_for
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
+
+PASSWORD = "0123456789abcdef"
+VALUES = {"password": PASSWORD, "rabbitmq": {"create": True}, "redis": {"create": True}}
+RABBITMQ, REDIS = "meshq-rabbitmq", "meshq-redis"
+DEBIANS = "/usr/lib/rabbitmq/bin"
+"""RabbitMQ's own programs, where an image has Debian's: the ones on its PATH run as Debian's user only. The public image has no such
+folder."""
+PATIENCE = 300.0
+
+
+class Pods:
+    """It runs the pods of StatefulSets as a kubelet does: with their files, disks, users and names."""
+
+    def __init__(self, text: str, folder: Path, stack: ExitStack) -> None:
+        found = [each for each in yaml.safe_load_all(text) if each]
+        self._objects = {(each["kind"], each["metadata"]["name"]): each for each in found}
+        self._hooks: dict[str, list[str] | None] = {}
+        self._folder = folder
+        self._stack = stack
+        self._client = docker.from_env(timeout=PATIENCE)
+        stack.callback(self._client.close)
+        self._network = self._client.networks.create(unique("meshq"))
+        stack.callback(self._network.remove)
+
+    def start(self, name: str) -> list[Container]:
+        """Those of that StatefulSet. A disk that is there already is theirs again."""
+        spec = self._objects["StatefulSet", name]["spec"]
+        return [self._start(f"{name}-{number}", spec) for number in range(spec["replicas"])]
+
+    def end(self, pod: Container) -> None:
+        """As Kubernetes does it."""
+        if hook := self._hooks[pod.attrs["Config"]["Hostname"]]:
+            code, output = pod.exec_run(hook)
+            assert code == 0, output
+        pod.stop(timeout=60)
+
+    def address(self, pod: Container) -> str:
+        pod.reload()
+        return str(pod.attrs["NetworkSettings"]["Networks"][self._network.name]["IPAddress"])
+
+    def _start(self, name: str, spec: dict[str, Any]) -> Container:
+        pod, labels = spec["template"]["spec"], spec["template"]["metadata"]["labels"]
+        disks = [{"name": each["metadata"]["name"]} for each in spec["volumeClaimTemplates"]]
+        folders = {
+            each["name"]: self._volume(self._folder / name / each["name"], each) for each in (*disks, *pod["volumes"])
+        }
+        for first in pod["initContainers"]:
+            self._client.containers.run(**self._options(name, pod, first, folders), network_mode="none", remove=True)
+        services = [each for (kind, _), each in self._objects.items() if kind == "Service"]
+        names = [each["metadata"]["name"] for each in services if each["spec"]["selector"].items() <= labels.items()]
+        aliases = self._client.api.create_endpoint_config(aliases=[f"{name}.{spec['serviceName']}", *names])
+        (container,) = pod["containers"]
+        made = self._client.containers.create(
+            **self._options(name, pod, container, folders),
+            hostname=name,
+            network=self._network.name,
+            networking_config={self._network.name: aliases},
+        )
+        self._stack.callback(made.remove, force=True, v=True)
+        made.start()
+        self._hooks[name] = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command")
+        return made
+
+    def _volume(self, folder: Path, volume: dict[str, Any]) -> Path:
+        """The files of a Secret or a ConfigMap, or what the pod's group may write to."""
+        folder.mkdir(parents=True, exist_ok=True)
+        if "secret" in volume:
+            files = self._objects["Secret", volume["secret"]["secretName"]]["stringData"]
+        elif "configMap" in volume:
+            files = self._objects["ConfigMap", volume["configMap"]["name"]]["data"]
+        else:
+            folder.chmod(0o777)
+            return folder
+        for name, text in files.items():
+            (folder / name).write_text(text)
+        return folder
+
+    def _options(
+        self, name: str, pod: dict[str, Any], container: dict[str, Any], folders: dict[str, Path]
+    ) -> dict[str, Any]:
+        specified = as_specified(pod, container)
+        (path,) = [each for each in self._image(specified["image"]).attrs["Config"]["Env"] if each.startswith("PATH=")]
+        mounts = [
+            f"{folders[each['name']] / each.get('subPath', '')}:{each['mountPath']}:{'ro' if each.get('readOnly') else 'rw'}"
+            for each in container["volumeMounts"]
+        ]
+        variables = [path.replace("=", f"={DEBIANS}:"), *self._variables(name, container)]
+        return {**specified, "environment": variables, "volumes": mounts}
+
+    def _image(self, name: str) -> Image:
+        try:
+            return self._client.images.get(name)
+        except ImageNotFound:
+            return self._client.images.pull(name)
+
+    def _variables(self, pod: str, container: dict[str, Any]) -> Iterator[str]:
+        known: dict[str, str] = {}
+        for each in container.get("env", ()):
+            source = each.get("valueFrom", {})
+            if "fieldRef" in source:
+                value = pod
+            elif "secretKeyRef" in source:
+                value = self._objects["Secret", source["secretKeyRef"]["name"]]["stringData"][
+                    source["secretKeyRef"]["key"]
+                ]
+            else:
+                value = re.sub(r"\$\((\w+)\)", lambda match: known[match[1]], each["value"])
+            known[each["name"]] = value
+            yield f"{each['name']}={value}"
+
+
+def said(pod: Container) -> str:
+    return f"{pod.name}:\n{pod.logs(tail=40).decode(errors='replace')}"
+
+
+def test_three_nodes_and_a_redis_carry_a_call_while_a_node_goes(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        pods = Pods(manifests("infra", VALUES), tmp_path / "pods", stack)
+        nodes, (store,) = pods.start(RABBITMQ), pods.start(REDIS)
+        addresses = [pods.address(node) for node in nodes]
+        management = Management([(address, 15672) for address in reversed(addresses)], "meshq-control", PASSWORD)
+
+        def together() -> bool:
+            try:
+                found = management.request("GET", "nodes")
+            except (OSError, RuntimeError):
+                return False
+            return [each["name"] for each in found if each["running"]] == [
+                f"rabbit@{RABBITMQ}-{number}.{RABBITMQ}-nodes" for number in range(3)
+            ]
+
+        try:
+            wait_for(together, PATIENCE, "three nodes in one cluster", poll=0.5)
+        except TimeoutError as error:
+            raise TimeoutError("\n".join([str(error), *map(said, nodes)])) from None
+        broker = f"amqp://meshq-control:{PASSWORD}@{','.join(addresses)}/default"
+        with mesh(broker, f"redis://:{PASSWORD}@{pods.address(store)}", tmp_path / "mesh") as found:
+            found.pod("orders").sidecar.wait_ready(PATIENCE)
+            shop = found.sidecar("shop").wait_ready(PATIENCE)
+            shop.wait(lambda: shop.call("orders").status == 200, "a call", PATIENCE)
+            queues = management.request("GET", "queues/default")
+            assert {len(each["members"]) for each in queues if each["type"] == "quorum"} == {3}
+
+            pods.end(nodes[0])
+            shop.wait(lambda: shop.call("orders").status == 200, "a call without the first node", PATIENCE)
+
+
+def test_a_redis_that_is_made_anew_knows_its_users(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        pods = Pods(manifests("infra", VALUES), tmp_path, stack)
+        for again in (False, True):
+            (store,) = pods.start(REDIS)
+            address = pods.address(store)
+            with redis.Redis(address, password=PASSWORD) as client, redis.Redis(address) as stranger:
+                wait_for(lambda client=client: _answers(client), PATIENCE, "Redis")
+                with pytest.raises(redis.exceptions.AuthenticationError):
+                    stranger.ping()
+                assert ("default.orders" in client.acl_users()) is again
+                client.acl_setuser("default.orders", enabled=True, passwords=["+secret"])
+                client.acl_save()
+            pods.end(store)
+
+
+def _answers(client: "redis.Redis") -> bool:
+    try:
+        return bool(client.ping())
+    except redis.exceptions.ConnectionError:
+        return False

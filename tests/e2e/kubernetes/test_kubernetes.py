@@ -1,0 +1,535 @@
+"""`meshq install`, the Helm chart and the webhook with a real Kubernetes API server."""
+
+import asyncio
+import json
+import os
+import re
+import ssl
+import subprocess
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPSConnection
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import pytest
+import redis
+import uvloop
+import yaml
+from cryptography import x509
+from typer.testing import CliRunner
+
+from meshq import __version__
+from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
+from meshq.cli import kubectl
+from meshq.cli.main import app
+from meshq.core.names import OPERATOR
+from meshq.core.scaling.deployment import ClusterFault
+from meshq.kube.inject import inject
+from meshq.kube.install import CHART, manifests
+from meshq.kube.pod import SidecarChoice
+from meshq.kube.webhook import OwnCertificate, Webhook
+from meshq.ports import Clock
+from meshq.settings import BadSettings
+from tests.e2e.kubernetes.nodes import Containers, Processes
+from tests.support import ROOT
+from tests.support.processes.pods import ask
+from tests.support.servers.docker import own_image, servers_by_name
+from tests.support.servers.kubernetes import Cluster, program
+from tests.support.servers.management import unique
+from tests.support.servers.processes import LOOPBACK, free_port, wait_for
+from tests.support.servers.rabbitmq import Cluster as RabbitCluster
+
+pytestmark = pytest.mark.kubernetes
+
+PATIENCE = 120.0
+URLS = {"brokerUrl": "amqp://control:secret@rabbitmq.infra/shop", "registryUrl": "redis://redis.infra"}
+VALUES: dict[str, dict[str, Any]] = {
+    "usual": URLS,
+    "least": {"secret": "meshq-control", "signals": {"enabled": False}, "webhook": {"enabled": False}, "networkPolicies": False},
+    "other": {
+        **URLS,
+        "caSecret": "authority",
+        "image": "registry.shop:5000/meshq:1",
+        "imagePullSecrets": [{"name": "registry"}],
+        "control": {"replicas": 3, "env": [{"name": "MESHQ_LOG_LEVEL", "value": "debug"}]},
+        "signals": {"serviceAccountToken": True, "resources": {"limits": {"cpu": 1, "memory": None}}},
+        "webhook": {"classic": True, "failurePolicy": "Ignore"},
+        "gateway": {"enabled": True, "kubernetes": True, "servicePerGateway": True, "serviceType": "NodePort"},
+        "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+        "tolerations": [{"key": "infra", "operator": "Exists"}],
+    },
+    "brought along": {"password": "0123456789abcdef", "rabbitmq": {"create": True}, "redis": {"create": True}},
+    "by the operator": {
+        "password": "0123456789abcdef",
+        "registryUrl": URLS["registryUrl"],
+        "rabbitmq": {"create": True, "operator": True, "storageClassName": "fast"},
+    },
+    "cert-manager": {**URLS, "webhook": {"certManager": True}},
+    "gateway": {
+        **URLS,
+        "caSecret": "authority",
+        "gateway": {"enabled": True, "config": "routes: [{rules: [{backendRefs: [orders]}]}]", "tlsSecret": "shop", "env": [{"name": "A", "value": "b"}]},
+    },
+}  # fmt: skip
+CRDS = ROOT / "tests" / "data" / "corpus" / "crds"
+DAY, HOUR = 86_400.0, 3600.0
+
+
+def objects(text: str) -> dict[tuple[str, str], dict[str, Any]]:
+    found = [each for each in yaml.safe_load_all(text) if each]
+    return {(each["kind"], each["metadata"]["name"]): each for each in found}
+
+
+# --- what is installed ------------------------------------------------------------------------------------------------------
+
+
+def templated(values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
+    command = [program("helm"), "template", "meshq", str(CHART), "--namespace", "meshq", "--values", "-"]
+    text = json.dumps(values)
+    return subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=PATIENCE)
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_the_chart_makes_what_install_prints(name: str) -> None:
+    made = templated(VALUES[name])
+    assert made.returncode == 0, made.stderr
+    assert objects(manifests("meshq", VALUES[name])) == objects(made.stdout)
+
+
+@pytest.mark.parametrize(
+    ("values", "said"),
+    [
+        ({}, "brokerUrl"),
+        ({**URLS, "brokerUrl": "secret@rabbitmq"}, "brokerUrl"),
+        ({**URLS, "webhook": {"replicas": "two"}}, "webhook"),
+        ({**URLS, "webhok": {}}, "webhok"),
+        ({**URLS, "redis": {"create": True}}, "password"),
+        ({**URLS, "gateway": {"enabled": True}}, "gateway"),
+        ({**URLS, "gateway": {"enabled": True, "config": "{}", "servicePerGateway": True}}, "kubernetes"),
+    ],
+)
+def test_both_refuse_wrong_values(values: dict[str, Any], said: str) -> None:
+    with pytest.raises(BadSettings, match=said) as refused:
+        manifests("meshq", values)
+    assert "secret@" not in str(refused.value)
+    made = templated(values)
+    assert made.returncode != 0
+    assert said in made.stderr
+
+
+def test_the_api_server_takes_every_object_and_its_next_version(kube: Cluster) -> None:
+    kube.kubectl("create", "namespace", "versions")
+    for name, version in (("usual", "0.1.0"), ("other", "0.2.0"), ("brought along", "0.3.0")):
+        text = manifests("versions", VALUES[name]).replace('version: "0.1.0"', f'version: "{version}"')
+        applied = kube.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
+        assert applied.count("serverside-applied") == len(objects(text))
+        if name == "usual":  # as the webhook does it
+            kube.kubectl(
+                "patch", "secret", "meshq-webhook", "--namespace=versions", "-p", '{"data": {"ca.crt": "eA=="}}'
+            )
+    assert kube.get("secret", "meshq-webhook", "--namespace=versions")["data"] == {"ca.crt": "eA=="}
+
+
+@pytest.fixture(scope="module")
+def rabbitmq_operators(kube: Cluster) -> None:
+    """What they add to the API. They themselves do not run."""
+    files = sorted(CRDS.glob("*.yaml"))
+    for file in files:
+        kube.kubectl("create", "-f", str(file))
+
+    def known() -> bool:
+        return len(kube.kubectl("api-resources", "--api-group=rabbitmq.com", "-o", "name").split()) == len(files)
+
+    wait_for(known, PATIENCE, "the API of the operators")
+
+
+def test_the_operators_of_rabbitmq_know_every_field(kube: Cluster, rabbitmq_operators: None) -> None:
+    kube.make_namespaces("infra")
+    rights = {"broker": "amqp://rabbitmq.infra", "services": {"shop": {"calls": ["orders"]}, "orders": {}}}
+    environment = {"MESHQ_CONTROL_SECRET": "0123456789abcdef"}
+    for text, kind in (
+        (manifests("infra", VALUES["by the operator"]), "rabbitmqcluster"),
+        (meshq("policy", "render", "-", "--for=topology-operator", text=json.dumps(rights), **environment), "user"),
+    ):
+        applied = kube.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
+        assert applied.count("serverside-applied") == len(objects(text))
+        assert f"{kind}.rabbitmq.com/" in applied
+
+
+# --- the webhook ------------------------------------------------------------------------------------------------------------
+
+
+class Replica(NamedTuple):
+    """One of the webhook's, in a thread of its own. It gives pods a sidecar with an image of its own, by which it is known."""
+
+    webhook: Webhook
+    loop: asyncio.AbstractEventLoop
+    port: int
+    image: str
+
+    def look(self) -> None:
+        """At the certificate that should be shown now."""
+        wait_for(self._looked, PATIENCE, "a look at the certificate")
+
+    def _looked(self) -> bool:
+        try:
+            asyncio.run_coroutine_threadsafe(self.webhook.look(), self.loop).result(PATIENCE)
+        except ClusterFault:  # the other replica has renewed the authority at the same moment
+            return False
+        return True
+
+
+@contextmanager
+def replica(account: ServiceAccount, clock: Clock, image: str) -> Iterator[Replica]:
+    started = Future[Replica]()
+    over = Future[None]()
+
+    async def serve() -> None:
+        cluster = Kubernetes(account)
+        webhook = Webhook(OwnCertificate(cluster, "meshq", clock), SidecarChoice(image))
+        try:
+            port = await webhook.start(LOOPBACK, 0)
+            started.set_result(Replica(webhook, asyncio.get_running_loop(), port, image))
+            await asyncio.wrap_future(over)
+        finally:
+            await webhook.close()
+            await cluster.close()
+
+    thread = threading.Thread(target=uvloop.run, args=(serve(),))
+    thread.start()
+    try:
+        yield started.result(PATIENCE)
+    finally:
+        over.set_result(None)
+        thread.join(PATIENCE)
+
+
+def meshq(*words: str, text: str = "", **environment: str) -> str:
+    """What the command prints."""
+    done = CliRunner(env=environment).invoke(app, words, input=text)
+    assert done.exit_code == 0, done.output
+    return done.stdout
+
+
+def install(kube: Cluster, options: list[str]) -> None:
+    found = objects(meshq("install", *options))
+    # The API server finds the webhook by the name of its Service, here on this machine.
+    found["Service", "meshq-webhook"]["spec"] = {"type": "ExternalName", "externalName": "localhost"}
+    kube.kubectl("apply", "--server-side", "-f", "-", text=yaml.safe_dump_all(found.values()))
+
+
+@pytest.fixture(scope="module")
+def account(kube: Cluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
+    """Of the installed webhook, with the rights that `meshq install` gave it."""
+    # So that a busy machine is not taken for a webhook that is away.
+    install(kube, ["--set", "secret=meshq-control", "--set", f"image={PROGRAMS}", "--set", "webhook.timeoutSeconds=30"])
+    token = tmp_path_factory.mktemp("account") / "token"
+    token.write_text(kube.kubectl("create", "token", "meshq-webhook", "--namespace=meshq"))
+    return ServiceAccount(kube.url, token, kube.ca)
+
+
+def make_namespace(kube: Cluster, name: str, inject: str) -> None:
+    """With its label at once: the API server learns of a later one when it comes to that."""
+    metadata = {"name": name, "labels": {"meshq.io/inject": inject}}
+    kube.kubectl("create", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))
+
+
+def lead_to(kube: Cluster, port: int) -> None:
+    """Have the API server ask the webhook on that port."""
+    registration = kube.get("mutatingwebhookconfiguration", "meshq-webhook")
+    change = [
+        {"op": "replace", "path": f"/webhooks/{n}/clientConfig/service/port", "value": port}
+        for n in range(len(registration["webhooks"]))
+    ]
+    kube.kubectl("patch", "mutatingwebhookconfiguration", "meshq-webhook", "--type=json", "-p", json.dumps(change))
+
+
+class Refused(Exception):
+    """The API server makes no such pod; the message is its."""
+
+
+def sidecar(kube: Cluster, namespace: str, **labels: str) -> str:
+    """The image of the sidecar that a new pod gets, "" for none. The API server is asked to make the pod, and does not keep it."""
+    pod = {
+        "metadata": {"generateName": "orders-", "labels": {"app": "orders", **labels}},
+        "spec": {"containers": [{"name": "app", "image": "app:1"}]},
+    }
+    headers = {"Authorization": f"Bearer {kube.token.read_text()}", "Content-Type": "application/json"}
+    context = ssl.create_default_context(cafile=str(kube.ca))
+    with closing(HTTPSConnection(urlsplit(kube.url).netloc, timeout=PATIENCE, context=context)) as connection:
+        connection.request("POST", f"/api/v1/namespaces/{namespace}/pods?dryRun=All", json.dumps(pod), headers)
+        response = connection.getresponse()
+        body = json.loads(response.read())
+    if response.status != 201:
+        raise Refused(body["message"])
+    return next((each["image"] for each in body["spec"].get("initContainers", ())), "")
+
+
+ORDERS = """\
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: orders-v2}
+spec:
+  selector: {matchLabels: {app: orders}}
+  template:
+    metadata: {labels: {app: orders, version: v2}}
+    spec:
+      containers:
+      - name: orders
+        image: shop/orders:7
+        ports: [{containerPort: 8080, name: http}]
+"""
+
+
+def test_a_deployment_gets_what_inject_writes(kube: Cluster, account: ServiceAccount) -> None:
+    kube.start_controllers()
+    pods = []
+    with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
+        lead_to(kube, webhook.port)
+        for namespace, mark, text in (
+            ("by-webhook", "enabled", ORDERS),
+            ("by-hand", "disabled", inject(ORDERS, SidecarChoice("meshq-sidecar:1")).text),
+        ):
+            make_namespace(kube, namespace, mark)
+            kube.kubectl("apply", "--namespace", namespace, "--validate=strict", "-f", "-", text=text)
+            found = wait_for_pod(kube, namespace, "orders")
+            del found["metadata"]["labels"]["pod-template-hash"]
+            pods.append((found["spec"], found["metadata"]["annotations"], found["metadata"]["labels"]))
+    assert pods[0][0]["initContainers"][0]["name"] == "meshq"
+    assert pods[0] == pods[1]
+
+
+def test_check_sees_that_the_webhook_works(
+    kube: Cluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", str(kube.kubeconfig))
+    monkeypatch.setenv("PATH", str(Path(program("kubectl")).parent), prepend=os.pathsep)
+    wanted = f"the webhook gives pods the sidecar {__version__}"
+    with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
+        lead_to(kube, webhook.port)
+        wait_for(lambda: wanted in [each.what for each in kubectl.after()], PATIENCE, wanted)
+
+
+def test_nobody_else_is_held_up_while_the_webhook_is_away(kube: Cluster, account: ServiceAccount) -> None:
+    lead_to(kube, free_port())
+    kube.kubectl("create", "namespace", "plain")
+    make_namespace(kube, "marked", "enabled")
+    for namespace in ("kube-system", "meshq"):
+        kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
+    asks, refuses = {"meshq.io/inject": "enabled"}, {"meshq.io/inject": "disabled"}
+    for namespace, labels in (("plain", {}), ("marked", refuses), ("kube-system", asks), ("meshq", asks)):
+        assert sidecar(kube, namespace, **labels) == ""
+    for namespace, labels in (("marked", {}), ("plain", asks)):
+        with pytest.raises(Refused, match="failed calling webhook"):
+            sidecar(kube, namespace, **labels)
+
+
+@pytest.mark.long
+def test_no_admission_is_missed_while_certificates_are_renewed(
+    kube: Cluster, account: ServiceAccount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two replicas, whose clock is turned to each step of a renewal. After each the API server is led from one to the other, so that it
+    has to check the certificates that are shown then."""
+    monkeypatch.setattr("meshq.kube.webhook.LOOK", DAY)  # they look when the test says so, for hours pass here at once
+    make_namespace(kube, "busy", "enabled")
+    kube.kubectl("patch", "secret", "meshq-webhook", "--namespace=meshq", "--type=merge", "-p", '{"data": null}')
+    clock = ManualClock(mesh_ms=round(SystemClock().mesh_ms() - 500 * DAY * 1000))
+    steps = (
+        420 * DAY,  # the first certificates have ended, and the next are of the same authority
+        80 * DAY - 2 * HOUR,  # there is a new authority, which signs nothing yet
+        2 * HOUR,  # it signs
+    )
+    stop = threading.Event()
+    signers = set()
+
+    def ask_for_pods() -> int:
+        made = 0
+        while not stop.is_set():
+            assert sidecar(kube, "busy")
+            made += 1
+        return made
+
+    with ExitStack() as stack:
+        replicas = [stack.enter_context(replica(account, clock, f"sidecar:{n}")) for n in range(2)]
+        pool = stack.enter_context(ThreadPoolExecutor(3))
+        stack.callback(stop.set)
+        asking: list[Future[int]] = []
+        for seconds in steps:
+            clock.advance(seconds)
+            for each in replicas:
+                each.look()
+            for each in replicas:
+                lead_to(kube, each.port)
+                wait_for(lambda image=each.image: asked(kube) == image, PATIENCE, "the API server asks that replica")
+                signers.add(issuer(each.port))
+            asking = asking or [pool.submit(ask_for_pods) for _ in range(3)]
+        stop.set()
+        assert all(each.result(PATIENCE) > 0 for each in asking)
+    assert len(signers) == 2
+
+
+def asked(kube: Cluster) -> str:
+    """The image by which a replica is known; "" while the API server knows none that answers."""
+    try:
+        return sidecar(kube, "busy")
+    except Refused:
+        return ""
+
+
+def issuer(port: int) -> bytes:
+    """Of the certificate that is shown there."""
+    shown = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((LOOPBACK, port)))
+    return x509.load_der_x509_certificate(shown).issuer.public_bytes()
+
+
+# --- a mesh in it -----------------------------------------------------------------------------------------------------------
+
+PROGRAMS, SIDECAR = "meshq:pods", "meshq-sidecar:pods"
+"""Images that are there only for the test that runs pods in containers."""
+ECHO = """\
+import http.server, sys
+class App(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(f"{self.path} for {self.headers['Meshq-Caller']}".encode())
+http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), App).serve_forever()
+"""
+SECRET = "0123456789abcdef"
+
+
+def open_mesh(kube: Cluster, rights: dict[str, Any], administrator: dict[str, str]) -> dict[str, Any]:
+    """As docs/deploying.md has it after `meshq install`: give rights, mark the namespace. Returns a pod of the control API, which starts first
+    because it loads into Redis what sidecars call there."""
+    namespace, given = rights["namespace"], {**administrator, "MESHQ_CONTROL_SECRET": SECRET}
+    kube.start_controllers()
+    kube.kubectl("create", "namespace", namespace)
+    meshq("policy", "apply", "-", text=json.dumps(rights), **given)
+    kube.kubectl("apply", "-f", "-", text=meshq("policy", "render", "-", text=json.dumps(rights), **given))
+    kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
+    return wait_for_pod(kube, "meshq", "meshq-control", "app.kubernetes.io/name")
+
+
+def deploy(kube: Cluster, namespace: str, service: str, app_port: int, **annotations: str) -> dict[str, Any]:
+    """Returns the pod that the webhook made of it."""
+    container = {
+        "name": "app",
+        "image": "python:3.13-slim",
+        "command": ["python3", "-c", ECHO, str(app_port)],
+        "ports": [{"containerPort": app_port}],
+    }
+    named = {f"meshq.io/{name.replace('_', '-')}": value for name, value in annotations.items()}
+    pod = {"metadata": {"labels": {"app": service}, "annotations": named}, "spec": {"containers": [container]}}
+    spec = {"selector": {"matchLabels": {"app": service}}, "template": pod}
+    deployment = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": service}, "spec": spec}
+    kube.kubectl("apply", "--namespace", namespace, "-f", "-", text=json.dumps(deployment))
+    return wait_for_pod(kube, namespace, service)
+
+
+@pytest.mark.long
+@pytest.mark.rabbitmq
+@pytest.mark.redis
+def test_three_commands_lead_to_a_call_between_two_pods(
+    kube: Cluster, account: ServiceAccount, rabbitmq: RabbitCluster, redis_url: str, tmp_path: Path
+) -> None:
+    mesh = unique("m")
+    shop, orders = f"shop-{mesh}", f"orders-{mesh}"
+    host, port = rabbitmq.management.addresses[0]
+    administrator = {
+        "MESHQ_BROKER_URL": rabbitmq.url("/"),
+        "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
+        "MESHQ_REGISTRY_URL": redis_url,
+    }
+    rights = {
+        "mesh": mesh,
+        "namespace": "shop",
+        "broker": "amqp://" + ",".join(f"{host}:{port}" for host, port in rabbitmq.addresses),
+        "registry": redis_url,
+        "services": {shop: {"calls": [orders]}, orders: {}},
+    }
+    with ExitStack() as stack:
+        lead_to(kube, stack.enter_context(replica(account, SystemClock(), "meshq-sidecar:1")).port)
+        stack.callback(forget, rabbitmq, redis_url, mesh)
+        control = open_mesh(kube, rights, administrator)
+        node = Processes(kube, tmp_path, stack)
+        program = node.run(control, control["spec"]["containers"][0], "--port", "0")
+        wait_for(lambda: program.said("control API of mesh"), PATIENCE, "the control API")
+
+        ports = {service: free_port() for service in (shop, orders)}
+        for service, own in ports.items():
+            found = deploy(
+                kube,
+                "shop",
+                service,
+                free_port(),
+                port=str(own),
+                admin_port=str(free_port()),
+                dns_port=str(free_port()),
+            )
+            for each in (*found["spec"]["initContainers"], *found["spec"]["containers"]):
+                node.run(found, each)
+
+        def called() -> bool:
+            try:
+                answer = ask(ports[shop], f"/v1/call/{orders}/hello")
+            except OSError:
+                return False
+            return answer.status == 200 and answer.body == f"/hello for {shop}".encode()
+
+        wait_for(called, PATIENCE, "the call")
+        at = re.search(r"http://0\.0\.0\.0:(\d+)", program.log.read_text())
+        assert at
+        known = json.loads(ask(int(at[1]), "/v1/services").body)
+        assert {each["name"] for each in known} == {shop, orders}
+
+
+@pytest.mark.long
+@pytest.mark.docker
+@pytest.mark.timeout(1800)  # two images are built
+def test_the_pods_run_in_containers(kube: Cluster, account: ServiceAccount, tmp_path: Path) -> None:
+    """The same with real pods: each has a network of its own, and the images are those that `make image` builds."""
+    rights = {
+        "namespace": "contained",
+        "broker": "amqp://rabbitmq",
+        "registry": "redis://redis",
+        "services": {"shop": {"calls": ["orders"]}, "orders": {}},
+    }
+    with ExitStack() as stack:
+        stack.enter_context(own_image(PROGRAMS, target="meshq", buildargs={"LOCK": "meshq.lock"}))
+        stack.enter_context(own_image(SIDECAR))
+        servers = stack.enter_context(servers_by_name())
+        host, port = servers.management.addresses[0]
+        administrator = {
+            "MESHQ_BROKER_URL": f"amqp://guest:guest@{host}",
+            "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
+            "MESHQ_REGISTRY_URL": servers.redis_url,
+        }
+        lead_to(kube, stack.enter_context(replica(account, SystemClock(), SIDECAR)).port)
+        node = Containers(kube, tmp_path, stack, servers.network.name)
+        (control,) = node.run(open_mesh(kube, rights, administrator))
+        node.wait_answer("[", control, 3590, "/v1/services")
+        shop, _ = (node.run(deploy(kube, "contained", service, 8080))[-1] for service in ("shop", "orders"))
+        node.wait_answer("/hello for shop", shop, 3600, "/v1/call/orders/hello")
+        for service in ("shop", "orders"):
+            node.wait_answer(f'"{service}"', control, 3590, "/v1/services")
+
+
+def wait_for_pod(kube: Cluster, namespace: str, name: str, label: str = "app") -> dict[str, Any]:
+    which = ("pod", "--namespace", namespace, f"--selector={label}={name}")
+    kube.kubectl("wait", "--for=create", f"--timeout={PATIENCE:g}s", *which)
+    found: dict[str, Any] = kube.get(*which)["items"][0]
+    return found
+
+
+def forget(rabbitmq: RabbitCluster, redis_url: str, mesh: str) -> None:
+    rabbitmq.management.delete_vhost(mesh)
+    for user in rabbitmq.management.request("GET", "users"):
+        if user["name"].endswith(mesh) or user["name"] == OPERATOR:
+            rabbitmq.management.delete_user(user["name"])
+    with redis.Redis.from_url(redis_url) as client:
+        client.acl_deluser(*(name for name in client.acl_users() if name.startswith(f"{mesh}.")))

@@ -1,0 +1,35 @@
+"""A pod's own network and resolver on a machine without pods: Linux namespaces."""
+
+import fcntl
+import os
+import shutil
+import socket
+import struct
+import subprocess
+from pathlib import Path
+
+from tests.support.processes.pods import ROOT, environment
+from tests.support.servers.processes import NoServer
+
+SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
+
+
+def in_namespaces(*command: str, timeout: float = 120) -> "subprocess.CompletedProcess[str]":
+    """In a network and with mounts of its own; nothing that it starts outlives it."""
+    if shutil.which("unshare") is None:
+        raise NoServer("a pod's names need namespaces: install util-linux, on Linux")
+    as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
+    return subprocess.run(
+        ["unshare", *as_root, "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--", *command],
+        capture_output=True, text=True, check=False, timeout=timeout, cwd=ROOT, env=environment({}),
+    )  # fmt: skip
+
+
+def enter(folder: Path, resolv_conf: str) -> None:
+    """What a process does first that `in_namespaces` started: loopback is up, and `resolv_conf` is read by the resolver."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+        request = struct.pack("16sh14x", b"lo", 0)
+        flags = struct.unpack("16sh14x", fcntl.ioctl(any_socket, SIOCGIFFLAGS, request))[1]
+        fcntl.ioctl(any_socket, SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", flags | IFF_UP))
+    (folder / "resolv.conf").write_text(resolv_conf)
+    subprocess.run(["mount", "--bind", folder / "resolv.conf", "/etc/resolv.conf"], check=True)

@@ -1,6 +1,0 @@
-"""`make pages`: write the generated pages."""
-
-from tests.pages import metrics, reference
-
-for file, text in (reference.pages() | metrics.pages()).items():
-    file.write_text(text)

@@ -1,0 +1,59 @@
+"""What must hold for any frames: the server never breaks, and keeps nothing of clients that are gone."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshq.adapters.http.connection import Guest
+from meshq.adapters.http.http2 import Http2Connection
+from meshq.core.http import HttpResponse
+from meshq.ports import Exchange
+from tests.support.http2_client import SETTINGS, frame
+from tests.support.http_tools import MemoryOwner, MemoryTransport, echo
+
+REQUEST = b"\x82\x84\x87\x01\x01a"
+"""GET https://a/ by the numbers of HPACK's table."""
+PAYLOADS = st.sampled_from(
+    [
+        b"", REQUEST, b"\x83" + REQUEST[1:], REQUEST[:2], REQUEST[2:], bytes(4), bytes(5), bytes(8), b"\x7f\xff\xff\xff", b"\0\0\0\1",
+        b"\0\4\0\0\0\0", b"\0\4\x7f\xff\xff\xff", b"\0\1\0\0\0\0", b"\xff" * 20, bytes(16_384),
+    ]
+)  # fmt: skip
+FRAME = st.builds(
+    frame,
+    st.integers(0, 11),
+    PAYLOADS | st.binary(max_size=12),
+    st.sampled_from([0, 1, 1, 3, 3, 5, 7, 2]),
+    st.sampled_from([0, 1, 4, 5, 5, 8, 0x24, 0x25]),
+)
+SECONDS = st.sampled_from([0.5, 6.0, 61.0])
+
+
+@given(st.lists(st.one_of(FRAME, FRAME, FRAME, SECONDS), max_size=40))
+def test_no_frames_break_the_server(steps: list[bytes | float]) -> None:
+    held: list[Exchange] = []
+    asked = 0
+
+    def handler(exchange: Exchange) -> None:
+        nonlocal asked
+        asked += 1
+        assert exchange.request.headers[0] == (b"host", b"a")
+        if asked % 2:
+            held.append(exchange)
+        else:
+            echo(exchange)
+
+    owner, transport = MemoryOwner(), MemoryTransport()
+    connection = Http2Connection(owner, Guest(handler))
+    connection.connection_made(transport)
+    connection.data_received(frame(SETTINGS))
+    for step in steps:
+        if isinstance(step, bytes):
+            connection.data_received(step)
+        else:
+            owner.time += step
+            connection.sweep(owner.time)
+    for exchange in held:
+        exchange.respond(HttpResponse(200, [], bytes(100_000)))
+    held.clear()
+    connection.connection_lost(None)
+    assert owner.bodies.held == owner.unread.held == 0

@@ -1,0 +1,281 @@
+"""Imports point down, and each outside library has one owner.
+
+The tables say which folder may import what. A new one that fits no row is a program: it may use what all share, and gets its adapters
+handed in.
+"""
+
+import ast
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support import ROOT
+
+SOURCES = (ROOT / "meshq", ROOT / "sidecar" / "meshq_sidecar")
+
+CORE_MAY = {
+    *(
+        "__future__",
+        "abc",
+        "collections",
+        "collections.abc",
+        "contextlib",
+        "copy",
+        "dataclasses",
+        "enum",
+        "types",
+        "typing",
+    ),
+    *(
+        "bisect",
+        "datetime",
+        "difflib",
+        "fractions",
+        "functools",
+        "heapq",
+        "ipaddress",
+        "itertools",
+        "math",
+        "operator",
+        "re",
+        "string",
+    ),
+    *("base64", "binascii", "hashlib", "hmac", "json", "msgpack", "struct", "urllib.parse", "email.utils", "zlib"),
+}
+"""All that core may import besides itself. Nothing here reads a clock, draws a random number, waits or does I/O."""
+
+PURE = ("meshq.core", "meshq.contracts")
+"""They decide and compare, and do nothing else."""
+
+OWNERS = {
+    "pika": ("meshq.adapters.amqp",),
+    "redis": ("meshq.adapters.redis",),
+    "sqlite3": ("meshq.adapters.embedded", "meshq.adapters.spool", "meshq.adapters.sqlite"),
+    "httptools": ("meshq.adapters.http",),
+    "prometheus_client": ("meshq.adapters.metrics",),
+    "dns": ("meshq.dns",),
+    "grpc": ("meshq.adapters.keda_grpc",),
+    "google.protobuf": ("meshq.adapters.keda_proto",),
+    "kubernetes": ("meshq.adapters.kubernetes",),
+    "hpack": ("meshq.adapters.http.field_blocks",),
+    "h11": ("meshq.sdk.transport",),
+    "opentelemetry": ("meshq.adapters.tracing",),
+    "yaml": ("meshq.kube.manifest",),
+    "cryptography": ("meshq.kube.certificates",),
+    "jwt": ("meshq.gateway.tokens",),
+    "textual": ("meshq.cli.top",),
+}
+"""The folder or file that owns an outside library."""
+
+LOW = ("meshq.core", "meshq.ports", "meshq.tasks")
+SHARED = (
+    *LOW,
+    "meshq.contracts",
+    "meshq.dns",
+    "meshq.extras",
+    "meshq.link",
+    "meshq.logs",
+    "meshq.messaging",
+    "meshq.restoring",
+    "meshq.settings",
+)
+"""What every program builds on."""
+MAY = {
+    "meshq.core": (),
+    "meshq.contracts": ("meshq.core",),
+    "meshq.tasks": (),
+    "meshq.extras": (),
+    "meshq.logs": (),
+    "meshq.ports": ("meshq.core",),
+    "meshq.settings": ("meshq.core",),
+    "meshq.restoring": LOW,
+    "meshq.dns": LOW,
+    "meshq.link": LOW,
+    "meshq.messaging": LOW,
+    "meshq.adapters.amqp": LOW,
+    "meshq.adapters.choose": (*LOW, "meshq.adapters"),
+    "meshq.adapters.embedded": (*LOW, "meshq.adapters.lock", "meshq.adapters.sqlite"),
+    "meshq.adapters.keda_grpc": (*LOW, "meshq.adapters.keda_proto", "meshq.adapters.tls"),
+    "meshq.adapters.spool": (*LOW, "meshq.adapters.lock", "meshq.adapters.sqlite"),
+    "meshq.adapters.sqlite": (*LOW, "meshq.adapters.lock"),
+    "meshq.adapters": LOW,
+    "meshq.sdk": ("meshq.core", "meshq.extras", "meshq.link"),
+    "meshq.scaling": SHARED,
+    "meshq.control": (*SHARED, "meshq.scaling"),
+    "meshq.gateway": SHARED,
+    "meshq.kube": ("meshq.core", "meshq.settings"),
+    "meshq_sidecar.membership": SHARED,
+    "meshq_sidecar.outbound": SHARED,
+    "meshq_sidecar.inbound": (*SHARED, "meshq_sidecar.membership.health"),
+    "meshq_sidecar.subscriptions": (*SHARED, "meshq_sidecar.inbound"),
+    "meshq_sidecar.drain": (*SHARED, "meshq_sidecar.inbound"),
+    "meshq_sidecar.api": (*SHARED, "meshq_sidecar"),
+}
+"""What a folder or a file may import besides itself. The longest name that fits counts."""
+
+ROOTS = (
+    "meshq.__main__",
+    "meshq.cli",
+    "meshq.control.app",
+    "meshq.dev",
+    "meshq.gateway.app",
+    "meshq.kube.webhook",
+    "meshq.scaling.app",
+    "meshq.testing",
+    "meshq_sidecar.__main__",
+    "meshq_sidecar.app",
+    "meshq_sidecar.program",
+)
+"""They put programs together, so they may import everything, and nothing but another of them imports them."""
+
+
+class Import(NamedTuple):
+    importer: str
+    imported: str
+    place: str
+    """File and line, for the message."""
+
+
+def within(module: str, *packages: str) -> bool:
+    return any(module == package or module.startswith(package + ".") for package in packages)
+
+
+def ours(module: str) -> bool:
+    return within(module, "meshq", "meshq_sidecar")
+
+
+def is_root(module: str) -> bool:
+    return within(module, *ROOTS)
+
+
+def part_of(module: str) -> str:
+    """The row of MAY that a module belongs to; itself where there is none."""
+    return max((part for part in MAY if within(module, part)), key=len, default=module)
+
+
+def may_import(importer: str, imported: str) -> bool:
+    """The arrows between our own modules."""
+    if imported == "meshq" or is_root(importer):  # `meshq` itself holds only the version
+        return True
+    part = part_of(importer)
+    return not is_root(imported) and within(imported, part, *MAY.get(part, SHARED))
+
+
+# --- reading the sources ----------------------------------------------------------------------------------------------------
+
+
+def module_name(file: Path) -> str:
+    base = ROOT / "sidecar" if file.is_relative_to(ROOT / "sidecar") else ROOT
+    return ".".join(file.relative_to(base).with_suffix("").parts).removesuffix(".__init__")
+
+
+FILES = {module_name(file): file for source in SOURCES for file in sorted(source.rglob("*.py"))}
+
+
+def imports_of(module: str, text: str, place: str) -> Iterator[Import]:
+    """Every import, inside functions too. `from package import name` counts as the module `package.name` where it is one."""
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{place}:{node.lineno}: imports are written in full here"
+            source = str(node.module)
+            names = [f"{source}.{a.name}" if f"{source}.{a.name}" in FILES else source for a in node.names]
+        else:
+            continue
+        yield from (Import(module, name, f"{place}:{node.lineno}") for name in dict.fromkeys(names))
+
+
+@cache
+def imports() -> list[Import]:
+    return [
+        found
+        for module, file in FILES.items()
+        for found in imports_of(module, file.read_text(), str(file.relative_to(ROOT)))
+    ]
+
+
+def report(broken: list[Import], rule: str) -> str:
+    return f"{rule}:\n" + "\n".join(f"  {found.place} imports {found.imported}" for found in broken)
+
+
+# --- the rules --------------------------------------------------------------------------------------------------------------
+
+
+def test_imports_point_down() -> None:
+    broken = [i for i in imports() if ours(i.imported) and not may_import(i.importer, i.imported)]
+    assert not broken, report(broken, "imports must point down")
+
+
+def test_core_only_decides() -> None:
+    core = [i for i in imports() if within(i.importer, *PURE) and not ours(i.imported)]
+    assert core, "there is no core: is the path right?"
+    broken = [i for i in core if i.imported not in CORE_MAY]
+    assert not broken, report(
+        broken, "core does no I/O, reads no clock, draws no random numbers; take it as an argument"
+    )
+
+
+def test_core_reads_no_clock() -> None:
+    clocks = {"now", "utcnow", "today"}
+    found = [
+        f"  {FILES[module].relative_to(ROOT)}:{node.lineno} calls {node.func.attr}()"
+        for module in FILES
+        if within(module, *PURE)
+        for node in ast.walk(ast.parse(FILES[module].read_text()))
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in clocks
+    ]
+    assert not found, "core takes the time as an argument:\n" + "\n".join(found)
+
+
+@pytest.mark.parametrize("library", OWNERS)
+def test_a_library_has_one_owner(library: str) -> None:
+    owners = OWNERS[library]
+    users = [i for i in imports() if within(i.imported, library)]
+    assert users, f"nothing imports {library}: is {owners[0]} gone?"
+    broken = [i for i in users if not within(i.importer, *owners)]
+    assert not broken, report(broken, f"only {owners[0]} may use {library}")
+
+
+def test_the_tables_name_what_there_is() -> None:
+    named = {*MAY, *ROOTS, *PURE, *SHARED, *(owner for owners in OWNERS.values() for owner in owners)}
+    assert not [name for name in named if not any(within(module, name) for module in FILES)]
+
+
+@pytest.mark.parametrize(
+    ("importer", "imported", "allowed"),
+    [
+        ("meshq.core.routing", "meshq.core.names", True),
+        ("meshq.core.routing", "meshq.ports", False),
+        ("meshq.ports", "meshq.core.http", True),
+        ("meshq.ports", "meshq.adapters.amqp.broker", False),
+        ("meshq.messaging.waited", "meshq.adapters.amqp.broker", False),
+        ("meshq.messaging.calling", "meshq.messaging.handover", True),
+        ("meshq.settings", "meshq.settings.rules", True),
+        ("meshq.settings", "meshq.messaging.waited", False),
+        ("meshq.adapters.amqp.broker", "meshq.adapters.amqp.frames", True),
+        ("meshq.adapters.amqp.broker", "meshq.adapters.redis.registry", False),
+        ("meshq.adapters.embedded.broker", "meshq.adapters.lock", True),
+        ("meshq.adapters.amqp.broker", "meshq_sidecar.inbound.waited", False),
+        ("meshq_sidecar.inbound.waited", "meshq_sidecar.inbound.received", True),
+        ("meshq_sidecar.inbound.waited", "meshq_sidecar.outbound.entry", False),
+        ("meshq_sidecar.inbound.waited", "meshq.adapters.amqp.broker", False),
+        ("meshq_sidecar.inbound.waited", "meshq_sidecar.app", False),
+        ("meshq_sidecar.app", "meshq.adapters.http.server", True),
+        ("meshq.control.api", "meshq.gateway.edge", False),
+        ("meshq.gateway.edge", "meshq.control.api", False),
+        ("meshq.control.api", "meshq.messaging.waited", True),
+        ("meshq.cli.call", "meshq.control.app", True),
+    ],
+)
+def test_the_arrows(importer: str, imported: str, allowed: bool) -> None:
+    assert may_import(importer, imported) is allowed
+
+
+def test_imports_are_found_wherever_they_are_written() -> None:
+    text = "import os.path\ndef f():\n    from meshq.core import names, errors\n    from meshq.ports import Broker\n"
+    found = [i.imported for i in imports_of("x", text, "x.py")]
+    assert found == ["os.path", "meshq.core.names", "meshq.core.errors", "meshq.ports"]

@@ -1,0 +1,64 @@
+"""The pages for developers in docs/: the generated ones are as the code says, and what the others name exists."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from meshq.settings.rules import OTHERS
+from meshq.settings.values import Settings
+from scripts.docs import metrics, reference
+from tests.support import ROOT
+
+
+@pytest.mark.parametrize("file", [reference.SETTINGS, reference.MESH_YAML], ids=lambda file: file.name)
+def test_a_generated_page_is_as_the_code_says(file: Path) -> None:
+    assert file.read_text() == reference.pages()[file], "it differs: run `make pages` and look at the change"
+
+
+def test_the_page_of_metrics_is_as_the_programs_serve_them() -> None:
+    assert metrics.METRICS.read_text() == metrics.metrics_page(), "it differs: run `make pages` and look at the change"
+
+
+def test_every_variable_that_the_code_reads_is_in_the_page() -> None:
+    shown = {*OTHERS, *(f"MESHQ_{name.upper()}" for name in Settings.__dataclass_fields__)}
+    assert set(reference.readers()) <= shown
+
+
+def test_behaviour_names_a_test_for_every_promise() -> None:
+    page = (ROOT / "docs" / "behaviour.md").read_text()
+    promises = page.split("\n## ")[1:]
+    assert promises
+    without = [promise.partition("\n")[0] for promise in promises if "](../tests/" not in promise]
+    assert without == []
+
+
+@pytest.mark.parametrize("page", ["docs/architecture.md", "docs/behaviour.md", "docs/deploying.md", "CONTRIBUTING.md"])
+def test_what_a_page_names_exists(page: str) -> None:
+    """Tests and functions behind the link to their file, commands of make. Links are checked with those of all pages."""
+    file = ROOT / page
+    text = file.read_text()
+    tests = re.findall(r"\]\(([^)]+\.py)\) `(test_\w+)`", text)
+    unknown = [name for path, name in tests if f"def {name}(" not in (file.parent / path).read_text()]
+    assert unknown == []
+    for line in re.findall(r"^\|.*\?.*\|$", text, re.MULTILINE):  # a question, files, and names in them
+        sources = "".join((file.parent / path).read_text() for path in re.findall(r"\]\(([^)]+)\)", line))
+        assert [name for name in re.findall(r"`([\w.]+)`", line) if name.rpartition(".")[2] not in sources] == []
+    targets = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    assert set(re.findall(r"`make ([a-z0-9-]+)", text)) <= targets
+
+
+def test_the_source_leads_to_pages_that_exist() -> None:
+    """`docs/behaviour.md` in a comment, or `docs/architecture.md, "The broker"` with a heading."""
+    sources = [
+        file
+        for folder in ("meshq", "sidecar", "tests", "examples", "benchmarks", "scripts")
+        for file in (ROOT / folder).rglob("*.py")
+    ]
+    named = {
+        found for file in sources for found in re.findall(r'docs/([a-z-]+\.md)(?:, "([^"\n]+)")?', file.read_text())
+    }
+    assert named
+    for page, heading in named:
+        text = (ROOT / "docs" / page).read_text()
+        assert not heading or f"\n## {heading}\n" in text, f"{page} has no heading {heading!r}"

@@ -1,0 +1,102 @@
+"""examples/kubernetes/pod.yaml is what `meshq inject` makes, and fits the sidecar: its settings, its ports, its image."""
+
+import re
+from typing import Any
+
+import pytest
+from ruamel.yaml import YAML
+
+from meshq import __version__
+from meshq.kube.inject import inject
+from meshq.kube.pod import SidecarChoice
+from meshq.settings import Settings, load
+from tests.support import ROOT
+
+POD = ROOT / "examples" / "kubernetes" / "pod.yaml"
+SECRET = "brokerUrl: amqp://greeter:secret@rabbitmq:5672/default\nregistryUrl: redis://greeter:secret@redis:6379\n"
+
+
+@pytest.fixture(scope="module")
+def pod() -> dict[str, Any]:
+    found: dict[str, Any] = YAML(typ="safe").load(POD)["spec"]
+    return found
+
+
+@pytest.fixture(scope="module")
+def sidecar(pod: dict[str, Any]) -> dict[str, Any]:
+    (found,) = pod["initContainers"]
+    return dict(found)
+
+
+@pytest.fixture(scope="module")
+def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Settings:
+    """As the sidecar reads them: the Secret is a folder in its container."""
+    (mount,), (volume,) = sidecar["volumeMounts"], pod["volumes"]
+    assert (mount["name"], volume["secret"]) == (volume["name"], {"secretName": "meshq-greeter"})
+    folder = tmp_path_factory.mktemp("secret")
+    (folder / "sidecar.yaml").write_text(SECRET)
+    given = {entry["name"]: entry.get("value", "greeter") for entry in sidecar["env"]}
+    return load(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
+
+
+def test_it_is_what_inject_makes() -> None:
+    """If not: `meshq inject pod.yaml` prints what should be there."""
+    text = POD.read_text()
+    assert inject(text, SidecarChoice()).text == text
+
+
+def test_the_sidecar_takes_its_settings(pod: dict[str, Any], found: Settings) -> None:
+    assert (found.service, found.app_port, found.instance) == ("greeter", 8000, "greeter")
+    assert found.drain_timeout < pod["terminationGracePeriodSeconds"]
+    assert found.broker_url.startswith("amqp://greeter:")
+
+
+def test_it_is_a_native_sidecar_of_this_version(sidecar: dict[str, Any]) -> None:
+    assert sidecar["restartPolicy"] == "Always"
+    assert sidecar["image"] == f"meshq-sidecar:{__version__}"
+
+
+def test_images_of_others_are_named_by_their_digest() -> None:
+    """A tag can be another image tomorrow."""
+    compose = YAML(typ="safe").load(ROOT / "broker-config" / "compose.yaml")["services"]
+    images = [service["image"] for service in compose.values()]
+    images += [container["image"] for container in YAML(typ="safe").load(POD)["spec"]["containers"]]
+    images += (ROOT / "sidecar" / "base.lock").read_text().split()
+    assert [
+        image for image in images if not re.fullmatch(r"[a-z0-9./:-]+:[a-z0-9.-]+@sha256:[0-9a-f]{64}", image)
+    ] == []
+
+
+def test_its_probes_ask_the_admin_port(sidecar: dict[str, Any], found: Settings) -> None:
+    (port,) = sidecar["ports"]
+    assert port["containerPort"] == found.admin_port
+    probes = {name: sidecar[name]["httpGet"] for name in ("startupProbe", "livenessProbe", "readinessProbe")}
+    assert {get["port"] for get in probes.values()} == {port["name"]}
+    # The app starts after the start-up probe succeeded, so that one must not wait for the app.
+    assert {name: get["path"] for name, get in probes.items()} == {
+        "startupProbe": "/livez",
+        "livenessProbe": "/livez",
+        "readinessProbe": "/readyz",
+    }
+
+
+def test_every_container_is_locked_down(pod: dict[str, Any]) -> None:
+    for container in [*pod["initContainers"], *pod["containers"]]:
+        locked = container["securityContext"]
+        assert locked["readOnlyRootFilesystem"] is True
+        assert locked["allowPrivilegeEscalation"] is False
+        assert locked["capabilities"] == {"drop": ["ALL"]}
+        assert "memory" in container["resources"]["limits"]
+    assert pod["securityContext"]["runAsNonRoot"] is True
+
+
+def test_the_apps_code_compiles(pod: dict[str, Any]) -> None:
+    (app,) = pod["containers"]
+    compile(app["args"][0], "app", "exec")
+
+
+def test_the_app_waits_until_the_sidecar_is_drained(pod: dict[str, Any], found: Settings) -> None:
+    """And nothing is needed in the image of the app. What the sidecar's own hook does: tests/e2e/sidecar/test_pod_hooks.py."""
+    (app,) = pod["containers"]
+    waits = app["lifecycle"]["preStop"]["httpGet"]
+    assert (waits["port"], waits["path"]) == (found.admin_port, f"/drained?timeout={found.drain_timeout:g}s")

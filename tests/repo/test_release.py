@@ -1,0 +1,68 @@
+"""What `make release` makes. The images themselves are in tests/e2e/sidecar/test_containers.py."""
+
+import hashlib
+import subprocess
+from pathlib import Path
+
+import docker
+import pytest
+import yaml
+
+from meshq import __version__
+from meshq.kube.install import manifests
+from scripts.release.__main__ import SUMS, release
+from scripts.release.images import save
+from tests.support.servers.kubernetes import program
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]  # it installs three environments
+
+
+@pytest.fixture(scope="module")
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """It makes everything twice, and fails where one byte differs."""
+    found = tmp_path_factory.mktemp("release") / "dist"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SOURCE_DATE_EPOCH", "1700000000")
+        release(found, images=False)
+    return found
+
+
+def test_every_file_has_its_checksum(dist: Path) -> None:
+    sums = dict(reversed(line.split()) for line in (dist / SUMS).read_text().splitlines())
+    assert sums == {
+        file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in dist.iterdir() if file.name != SUMS
+    }
+    assert sums.keys() == {
+        f"meshq-{__version__}-py3-none-any.whl",
+        f"meshq-{__version__}.tar.gz",
+        f"meshq-chart-{__version__}.tgz",
+        f"meshq-{__version__}.cdx.json",
+        f"meshq-sidecar-{__version__}.cdx.json",
+    }
+
+
+@pytest.mark.kubernetes
+def test_helm_takes_the_packed_chart(dist: Path) -> None:
+    command = [program("helm"), "template", "meshq", str(dist / f"meshq-chart-{__version__}.tgz"), "--namespace=meshq"]
+    made = subprocess.run([*command, "--set=secret=own"], check=True, capture_output=True, text=True, timeout=120)
+    found, wanted = (
+        {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text) if each}
+        for text in (made.stdout, manifests("meshq", {"secret": "own"}))
+    )
+    assert found == wanted
+
+
+@pytest.mark.docker
+def test_an_image_is_the_same_file_after_each_build(tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text('FROM scratch\nCOPY Dockerfile /\nENTRYPOINT ["/none"]\n')
+    tag, files = "meshq-same:test", [tmp_path / "first", tmp_path / "second"]
+    client = docker.from_env()
+    try:
+        for file in files:
+            client.images.build(path=str(tmp_path), tag=tag, nocache=True, rm=True)
+            save(tag, file, 1_700_000_000)
+            client.images.remove(tag)
+    finally:
+        client.close()
+    first, second = (file.read_bytes() for file in files)
+    assert first == second

@@ -1,0 +1,136 @@
+"""A client that speaks HTTP/2 with a server's connection, without a socket: what one says, the other hears at once."""
+
+from typing import Any
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import DataReceived, ResponseReceived, StreamEnded, StreamReset
+from h2.settings import SettingCodes, Settings
+
+from meshq.adapters.http.connection import HTTP2, Guest
+from meshq.adapters.http.http2 import Http2Connection
+from meshq.adapters.http.server import Limits
+from meshq.core.http import Headers
+from meshq.ports import HttpHandler
+from tests.support.http_tools import Answer, MemoryOwner, MemoryTransport
+
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+END_STREAM, END_HEADERS = 1, 4
+
+
+def frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int = 0) -> bytes:
+    return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
+
+
+def asking(path: bytes = b"/", *more: tuple[bytes, bytes], method: bytes = b"GET") -> Headers:
+    return [(b":method", method), (b":scheme", b"https"), (b":authority", b"shop.example"), (b":path", path), *more]
+
+
+class Http2Client:
+    """`window`: what it lets the server send of each answer, before it has read it. `reads`: it opens that window again."""
+
+    def __init__(
+        self,
+        handler: HttpHandler,
+        limits: Limits | None = None,
+        *,
+        owner: MemoryOwner | None = None,
+        window: int = 65_535,
+        reads: bool = True,
+    ) -> None:
+        self.owner = owner or MemoryOwner(limits)
+        self.transport = MemoryTransport()
+        self.connection = Http2Connection(self.owner, Guest(handler))
+        self.events: list[Any] = []
+        self.goaways: list[tuple[int, int]] = []
+        """The last stream and the error of each. h2 would hear nothing after the first."""
+        # Without these checks, the tests can send what no client should.
+        self.h2 = H2Connection(H2Configuration(validate_outbound_headers=False, normalize_outbound_headers=False))
+        self.h2.local_settings = Settings(client=True, initial_values={SettingCodes.INITIAL_WINDOW_SIZE: window})
+        self.h2.initiate_connection()
+        self._reads = reads
+        self.connection.connection_made(self.transport)
+        self.connection.data_received(self.h2.data_to_send().removeprefix(HTTP2))
+        self.talk()
+
+    def talk(self) -> None:
+        """Until both have said everything."""
+        self._hear()
+        while data := self.h2.data_to_send():
+            self.connection.data_received(data)
+            self._hear()
+
+    def _hear(self) -> None:
+        self.owner.turn()
+        written = bytes(self.transport.written)
+        self.transport.written.clear()
+        while written:
+            size = 9 + int.from_bytes(written[:3], "big")
+            one, written = written[:size], written[size:]
+            if one[3] == GOAWAY:
+                self.goaways.append((int.from_bytes(one[9:13], "big"), int.from_bytes(one[13:17], "big")))
+                continue
+            for event in self.h2.receive_data(one):
+                self.events.append(event)
+                if isinstance(event, DataReceived) and self._reads:
+                    self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+
+    def send(self, *frames: bytes) -> None:
+        """As they are, and in one piece."""
+        self.connection.data_received(b"".join(frames))
+        self.talk()
+
+    def begin(self, fields: Headers) -> int:
+        """Send the header of a request that has a body. Returns the stream."""
+        stream: int = self.h2.get_next_available_stream_id()
+        self.h2.send_headers(stream, fields)
+        self.talk()
+        return stream
+
+    def push(self, stream: int, body: bytes, *, end: bool = True) -> bytes:
+        """Send as much of the body as the server lets in. Returns the rest."""
+        while True:
+            self.talk()
+            size = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
+            piece, body = body[:size], body[size:]
+            if piece or not body:
+                self.h2.send_data(stream, piece, end_stream=end and not body)
+            if not (piece and body):
+                self.talk()
+                return body
+
+    def ask(self, fields: Headers, body: bytes | None = None, trailers: Headers | None = None) -> int:
+        """Send a whole request. Returns its stream."""
+        if body is None:
+            stream: int = self.h2.get_next_available_stream_id()
+            self.h2.send_headers(stream, fields, end_stream=True)
+        else:
+            stream = self.begin(fields)
+            assert self.push(stream, body, end=trailers is None) == b""
+            if trailers is not None:
+                self.h2.send_headers(stream, trailers, end_stream=True)
+        self.talk()
+        return stream
+
+    def answer(self, stream: int) -> Answer | None:
+        """None if it is not whole."""
+        self.talk()
+        events = [event for event in self.events if getattr(event, "stream_id", None) == stream]
+        if not any(isinstance(event, StreamEnded) for event in events):
+            return None
+        (head,) = [event for event in events if isinstance(event, ResponseReceived)]
+        (_, status), *fields = [(bytes(name), bytes(value)) for name, value in head.headers]
+        return Answer(int(status), fields, b"".join(e.data for e in events if isinstance(e, DataReceived)))
+
+    def status(self, stream: int) -> int | None:
+        answer = self.answer(stream)
+        return None if answer is None else answer.status
+
+    def resets(self, stream: int) -> list[int]:
+        """The errors with which the server has reset it."""
+        self.talk()
+        return [
+            int(event.error_code)
+            for event in self.events
+            if isinstance(event, StreamReset) and event.stream_id == stream
+        ]

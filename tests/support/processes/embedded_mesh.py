@@ -1,0 +1,51 @@
+"""Sidecars on the embedded broker in one process: `python -m tests.support.processes.embedded_mesh SETTINGS...`, as `command` has them."""
+
+import asyncio
+import json
+import signal
+import sys
+from collections.abc import Mapping
+
+import uvloop
+
+from meshq import logs
+from meshq.adapters.clock import SystemClock
+from meshq.adapters.embedded.broker import EmbeddedHub
+from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.core.instances import Instance, State
+from meshq.core.names import parse_version
+from meshq.settings import load, with_instance
+from meshq_sidecar.app import Sidecar
+from tests.support.registries import EmbeddedRegistryHub
+
+EMBEDDED = {"MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
+
+
+def command(*sidecars: Mapping[str, str], left: str = "") -> list[str]:
+    """`sidecars`: the settings of each, that start in this order. `left`: a service that was in the mesh before."""
+    return [sys.executable, "-m", __name__, left, *(json.dumps(EMBEDDED | dict(settings)) for settings in sidecars)]
+
+
+async def run(left: str, environments: list[Mapping[str, str]]) -> None:
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    clock = SystemClock()
+    broker, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
+    if left:
+        generation = registry.register(Instance(left, "a", parse_version("1.0.0"), (1,), State.READY))
+        registry.deregister(left, "a", generation)
+    sidecars = []
+    for environment in environments:
+        settings = with_instance(load(environment))
+        logs.configure(settings.log_level, settings.log_format)
+        sidecar = Sidecar(settings, broker.connect(settings.service), registry.connect(), store, clock)
+        await sidecar.start()
+        sidecars.append(sidecar)
+    await stop.wait()
+    for sidecar in sidecars:
+        await sidecar.stop()
+    await broker.close()
+
+
+if __name__ == "__main__":
+    uvloop.run(run(sys.argv[1], [json.loads(settings) for settings in sys.argv[2:]]))

@@ -1,0 +1,213 @@
+"""A Kubernetes control plane for the tests: etcd and a real API server, and the controllers where a test asks for them. There are no
+nodes, so pods are made but never run. `python -m tests.support.servers.kubernetes` installs the programs where they are missing."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import trustme
+
+from tests.support import ROOT
+from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, wait_for
+
+ASSETS = "KUBEBUILDER_ASSETS"
+"""The folder with the programs, as other projects' tests name it too."""
+INSTALLED = ROOT / ".venv" / "kubernetes"
+"""Where `make need-kubernetes` puts them."""
+PACKAGES = ("etcd=3.4.16", "kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "kubernetes-helm=4.2.0")
+"""Of conda-forge."""
+PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm")
+GATEWAY_API = Path(__file__).parent / "gateway-api.json"
+"""The resource definitions of Gateway API 1.6.3 (standard channel, Apache License 2.0), without descriptions and old versions."""
+START_TIMEOUT = 300
+"""Seconds; all of it takes about four."""
+
+
+def program(name: str) -> str:
+    """Raises NoServer."""
+    found = _find(name)
+    if found is None:
+        raise NoServer(f"the tests need {name}: `make need-kubernetes` brings it, or {ASSETS} names its folder")
+    return found
+
+
+def _find(name: str) -> str | None:
+    folders = [os.environ.get(ASSETS, ""), str(INSTALLED / "bin"), os.environ.get("PATH", "")]
+    return shutil.which(name, path=os.pathsep.join(filter(None, folders)))
+
+
+def missing() -> list[str]:
+    return [name for name in PROGRAMS if _find(name) is None]
+
+
+class Cluster:
+    """`kubeconfig` is the administrator's; `url`, `token` and `ca` are what is in it, the last two as files."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.url = f"https://{LOOPBACK}:{free_port()}"
+        self.token, self.ca, self.kubeconfig = folder / "token", folder / "ca.crt", folder / "kubeconfig"
+        etcd, peers = (f"http://{LOOPBACK}:{free_port()}" for _ in range(2))
+        key, cert = folder / "server.key", folder / "server.crt"
+        self._etcd = self._process(
+            "etcd",
+            {
+                "data-dir": folder / "etcd",
+                "listen-client-urls": etcd,
+                "advertise-client-urls": etcd,
+                "listen-peer-urls": peers,
+                "unsafe-no-fsync": "true",
+            },
+        )
+        self._api = self._process(
+            "kube-apiserver",
+            {
+                "etcd-servers": etcd,
+                "bind-address": LOOPBACK,
+                "advertise-address": LOOPBACK,
+                "secure-port": self.url.rpartition(":")[2],
+                "tls-cert-file": cert,
+                "tls-private-key-file": key,
+                "service-account-issuer": "https://kubernetes.default.svc",
+                "service-account-signing-key-file": key,
+                "service-account-key-file": key,
+                "service-cluster-ip-range": "10.0.0.0/24",
+                "endpoint-reconciler-type": "none",
+                "authorization-mode": "RBAC",
+                "allow-privileged": "true",
+                "token-auth-file": folder / "tokens",
+                # Pods need no service account, which only the controllers would make.
+                "disable-admission-plugins": "ServiceAccount",
+            },
+        )
+        self._controllers = self._process(
+            "kube-controller-manager",
+            {
+                "kubeconfig": self.kubeconfig,
+                "service-account-private-key-file": key,
+                "root-ca-file": self.ca,
+                "leader-elect": "false",
+                "secure-port": "0",
+            },
+        )
+        authority = trustme.CA()
+        issued = authority.issue_cert(LOOPBACK, "localhost", "kubernetes.default.svc")
+        issued.private_key_pem.write_to_path(str(key))
+        issued.cert_chain_pems[0].write_to_path(str(cert))
+        authority.cert_pem.write_to_path(str(self.ca))
+        self.token.write_text("administrator")
+        (folder / "tokens").write_text('administrator,administrator,1,"system:masters"\n')
+        cluster = {"server": self.url, "certificate-authority": str(self.ca)}
+        written = {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "current-context": "test",
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "administrator"}}],
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "administrator", "user": {"token": "administrator"}}],
+        }
+        self.kubeconfig.write_text(json.dumps(written))
+
+    def _process(self, name: str, options: dict[str, object]) -> ServerProcess:
+        command = [program(name), *(f"--{option}={value}" for option, value in options.items())]
+        return ServerProcess(command, self._folder / f"{name}.log", folder=self._folder)
+
+    def start(self) -> None:
+        """Returns once it answers and its first namespaces are there."""
+        self._etcd.start()
+        self._api.start()
+        self._wait(self._api, lambda: self._says("get", "--raw", "/readyz") == "ok")
+        self._wait(self._api, lambda: "default" in self._says("get", "namespaces", "-o", "name"))
+
+    def start_controllers(self) -> None:
+        """From then on Deployments make ReplicaSets and these make pods, and so on. Does nothing while they run."""
+        self._controllers.start()
+        self._wait(self._controllers, lambda: self._says("get", "serviceaccount", "default", "-o", "name"))
+
+    def stop(self) -> None:
+        for process in (self._controllers, self._api, self._etcd):
+            process.kill()
+
+    def kubectl(self, *words: str, text: str = "", refused: bool = False) -> str:
+        """What it prints; `text` is its standard input. With `refused`, what it says of the error that there has to be."""
+        found = self._run(words, text)
+        if (found.returncode != 0) is not refused:
+            raise AssertionError(f"kubectl {' '.join(words)} ended with {found.returncode}: {found.stderr}")
+        return found.stderr if refused else found.stdout
+
+    def apply(self, *objects: dict[str, Any]) -> None:
+        text = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
+        self.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
+
+    def make_namespaces(self, *names: str) -> None:
+        """Those that are not there yet: tests of several files share a cluster."""
+        self.apply(*({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in names))
+
+    def install_gateway_api(self) -> None:
+        found = json.loads(GATEWAY_API.read_text())
+        self.apply(*found)
+        names = ",".join(each["metadata"]["name"] for each in found)
+        self._wait(self._api, lambda: not self._run(("get", names, "--all-namespaces")).returncode)
+
+    def get(self, *words: str) -> Any:
+        return json.loads(self.kubectl("get", *words, "-o", "json"))
+
+    def _says(self, *words: str) -> str:
+        """ "" while it does not answer."""
+        return self._run(words).stdout
+
+    def _run(self, words: tuple[str, ...], text: str = "") -> subprocess.CompletedProcess[str]:
+        command = [program("kubectl"), f"--kubeconfig={self.kubeconfig}", *words]
+        return subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=START_TIMEOUT)
+
+    def _wait(self, process: ServerProcess, ready: Callable[[], object]) -> None:
+        try:
+            wait_for(lambda: ready() or not process.running, START_TIMEOUT, "Kubernetes")
+            if not process.running:
+                raise TimeoutError(f"Kubernetes ended with {process.exit_code}")
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}; the end of its log:\n{process.tail()}") from None
+
+
+@contextmanager
+def cluster() -> Iterator[Cluster]:
+    """A running one, gone after the body. Raises NoServer."""
+    folder = Path(tempfile.mkdtemp(prefix="meshq-kubernetes-"))
+    try:
+        found = Cluster(folder)
+        try:
+            found.start()
+            yield found
+        finally:
+            found.stop()
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def main() -> int:
+    if absent := missing():
+        micromamba = shutil.which("micromamba")
+        if micromamba is None:
+            print(
+                f"the tests marked `kubernetes` need {', '.join(absent)}: install micromamba, which can fetch them, or put them into a "
+                f"folder and name that in {ASSETS}",
+                file=sys.stderr,
+            )
+            return 1
+        print(f"tests: installing {', '.join(PACKAGES)} from conda-forge into .venv", flush=True)
+        shutil.rmtree(INSTALLED, ignore_errors=True)  # what is left of a run that was broken off
+        command = [micromamba, "create", "-y", "-q", "-p", str(INSTALLED), "-c", "conda-forge", *PACKAGES]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    print(f"tests: Kubernetes is {program('kube-apiserver')}", flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,45 @@
+"""nginx as a reverse proxy before one app, to compare the gateway with."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
+
+STARTS_WITHIN = 60.0
+CONFIGURATION = """
+error_log stderr; pid nginx.pid; daemon off; master_process off;
+events {{ worker_connections 4096; }}
+http {{
+  access_log off; client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+  keepalive_requests 1000000000;
+  upstream app {{ server 127.0.0.1:{app}; keepalive 64; keepalive_requests 1000000000; }}
+  server {{
+    listen 127.0.0.1:{port};
+    listen 127.0.0.1:{http2_port} http2;
+    location / {{ proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
+  }}
+}}
+"""
+
+
+class Nginx(NamedTuple):
+    port: int
+    http2_port: int
+    """For HTTP/2 without TLS, which nginx before 1.25 cannot share with HTTP/1.1."""
+    pid: int
+
+
+@contextmanager
+def nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
+    """One process that keeps its connections to the app. `folder` gets its files."""
+    port, http2_port = free_port(), free_port()
+    (folder / "nginx.conf").write_text(CONFIGURATION.format(port=port, http2_port=http2_port, app=app_port))
+    server = ServerProcess(["nginx", "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder)
+    server.start()
+    try:
+        wait_for(lambda: listening(port) and listening(http2_port), STARTS_WITHIN, "nginx")
+        yield Nginx(port, http2_port, server.pid)
+    finally:
+        server.stop()

@@ -1,0 +1,425 @@
+"""The command line: wrong usage, exit codes, tables; what it shows of a running mesh is in tests/e2e/cli/test_cli.py."""
+
+import io
+import json
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+from rich.console import Console
+from ruamel.yaml import YAML
+from typer.testing import CliRunner
+
+from meshq import __version__
+from meshq.cli import asking, show, tables
+from meshq.cli.examples import EXAMPLES
+from meshq.cli.main import app
+from meshq.cli.show import Format
+from meshq.control.tokens import Tokens
+from meshq.core.units import counted
+from meshq.dev.meshfile import LEAST
+from tests.support.processes.dev_mesh import environment
+
+NOW = datetime(2026, 11, 22, 12, 0, 0, tzinfo=UTC)
+GOOD = "apps:\n  - {service: orders, version: 1.0.0, command: sh run.sh}\n"
+
+run = CliRunner().invoke
+
+
+@pytest.fixture(autouse=True)
+def nowhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int) -> Path:
+    """A folder without a dev mesh, an environment that names no mesh and no cluster, and nobody on the usual port."""
+    for name in (
+        "MESHQ_CONTROL_URL",
+        "MESHQ_BROKER_URL",
+        "MESHQ_REGISTRY_URL",
+        "MESHQ_MANAGEMENT_URL",
+        "MESHQ_MESH",
+        "MESHQ_CONTROL_SECRET",
+        "MESHQ_API_TOKEN",
+    ):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("KUBECONFIG", os.devnull)
+    monkeypatch.setattr(asking, "USUAL", f"http://127.0.0.1:{free_port}")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["nothing"],
+        ["--nothing"],
+        ["call"],
+        ["call", "Orders", "/"],
+        ["call", "orders@x", "/"],
+        ["call", "orders", "/a b"],
+        ["call", "orders", "/", "--timeout", "5"],
+        ["call", "orders", "/", "-H", "no colon"],
+        ["call", "orders", "/", "-H", "A: b\r\nC: d"],
+        ["call", "orders", "/", "-d", "@not-there"],
+        ["call", "orders", "/", "-X", "GET POST"],
+        ["publish"],
+        ["publish", "Payments.settled"],
+        ["publish", "payments.settled@x"],
+        ["publish", "payments.*"],
+        ["publish", "payments.settled", "-H", "no colon"],
+        ["publish", "payments.settled", "-d", "@not-there"],
+        ["services", "-o", "xml"],
+        ["queues", "orders", "extra"],
+        ["subscriptions", "remove", "orders"],
+        ["dev", "--for", "5"],
+        ["dev", "--control-port", "70000"],
+        ["pause"],
+        ["pause", ""],
+        ["pause", "host-a", "--for", "5"],
+        ["pause", "host-a", "--for", "0s"],
+        ["drain", "host-a", "--timeout", "soon"],
+        ["tap", "Orders"],
+        ["tap", "payments.settled@^1"],
+        ["tap", "--slow", "5"],
+        ["bench"],
+        ["bench", "orders", "--for", "0s"],
+        ["retire", "orders"],
+        ["retire", "orders@^1"],
+        ["retire", "Orders@1"],
+        ["retire", "orders@1", "--quiet-for", "soon"],
+        ["route", "show", "Orders"],
+        ["route", "set", "orders"],
+        ["route", "set", "reply", "--weight", "1=1"],
+        ["route", "set", "orders", "--file", "not-there"],
+        ["control", "--port", "70000"],
+        ["control", "--listen", "somewhere"],
+        ["control", "--allow-host", "control:3590"],
+        ["control", "token"],
+        ["control", "token", "Orders"],
+    ],
+)
+def test_wrong_usage_is_2(arguments: list[str]) -> None:
+    result = run(app, arguments)
+    assert result.exit_code == 2
+    assert result.output.startswith("Usage: ")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["check"],
+        ["services"],
+        ["instances"],
+        ["instances", "orders"],
+        ["queues", "--all"],
+        ["call", "orders", "/"],
+        ["publish", "payments.settled"],
+        ["pause", "host-a"],
+        ["resume", "host-a"],
+        ["drain", "host-a", "--wait"],
+        ["retire", "orders@1"],
+        ["tap"],
+        ["gc", "--dry-run"],
+        ["bench", "orders"],
+        ["route", "show"],
+        ["route", "show", "orders"],
+        ["route", "set", "orders", "--weight", "1=1"],
+        ["route", "clear", "orders"],
+    ],
+)
+def test_without_a_mesh_it_is_69_and_says_what_to_do(arguments: list[str]) -> None:
+    result = run(app, arguments)
+    assert result.exit_code == 69
+    assert result.stdout == ""
+    assert "start one with `meshq dev`" in result.stderr
+    assert "MESHQ_CONTROL_URL" in result.stderr
+
+
+def test_the_list_of_commands_begins_with_those_for_every_day() -> None:
+    commands = run(app, ["--help"]).stdout.partition("Commands:\n")[2].partition("\n\n")[0]
+    names = [line.split()[0] for line in commands.splitlines()]
+    assert names[:4] == ["dev", "call", "publish", "check"]
+    assert names.index("dead") < names.index("retire") < names.index("install")
+
+
+def test_a_control_api_that_does_not_answer_is_69(free_port: int) -> None:
+    result = run(app, ["services", "--control", f"http://127.0.0.1:{free_port}"])
+    assert result.exit_code == 69
+    assert f"http://127.0.0.1:{free_port} cannot be reached" in result.stderr
+
+
+def test_bench_goes_where_it_is_told_to(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+    """Not to the sidecar of the shell in which somebody calls it."""
+    monkeypatch.setenv("MESHQ_URL", "http://127.0.0.1:1")
+    given = ["--control", f"http://127.0.0.1:{free_port}", "-c", "1", "--rate", "1", "--for", "1s"]
+    result = run(app, ["bench", "orders", *given])
+    assert result.exit_code == 69
+    assert f"http://127.0.0.1:{free_port} answers no call" in result.stderr
+
+
+def test_a_broker_that_does_not_answer_is_69(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+    monkeypatch.setenv("MESHQ_BROKER_URL", f"amqp://127.0.0.1:{free_port}")
+    result = run(app, ["queues"])
+    assert result.exit_code == 69
+    assert f"nothing listens on 127.0.0.1:{free_port}" in result.stderr
+
+
+def test_a_registry_that_is_not_named_is_said(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
+    monkeypatch.setenv("MESHQ_BROKER_URL", f"amqp://127.0.0.1:{free_port}")
+    result = run(app, ["services"])
+    assert result.exit_code == 69
+    assert "set MESHQ_REGISTRY_URL" in result.stderr
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1", "amqp://:99999", "embedded:"])
+def test_a_broker_url_that_makes_no_sense_is_64(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+    monkeypatch.setenv("MESHQ_BROKER_URL", url)
+    result = run(app, ["queues"])
+    assert result.exit_code == 64
+    assert "MESHQ_BROKER_URL" in result.stderr
+
+
+def test_bad_settings_of_the_control_api_are_64_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {
+        "MESHQ_REGISTRY_URL": "embedded:",
+        "MESHQ_MESH": "Shop",
+        "MESHQ_CONTROL_SECRET": "short",
+        "MESHQ_TLS_CA": "not-there",
+        "MESHQ_LOG_LEVEL": "loud",
+    }.items():
+        monkeypatch.setenv(name, value)
+    result = run(app, ["control"])
+    assert result.exit_code == 64
+    assert [line.split(": ")[1] for line in result.stderr.splitlines()] == [
+        "MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL", "MESHQ_TLS_CA", "MESHQ_MESH", "MESHQ_LOG_LEVEL", "MESHQ_CONTROL_SECRET",
+    ]  # fmt: skip
+    assert "short" not in result.stderr
+
+
+def test_a_token_is_made_of_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = run(app, ["control", "token", "orders"])
+    assert (result.exit_code, result.stdout) == (69, "")
+    assert "MESHQ_CONTROL_SECRET is not set" in result.stderr
+    monkeypatch.setenv("MESHQ_CONTROL_SECRET", "0123456789abcdef,fedcba9876543210")
+    monkeypatch.setenv("MESHQ_MESH", "shop")
+    result = run(app, ["control", "token", "orders"])
+    assert (result.exit_code, result.stdout) == (0, Tokens("shop", ["0123456789abcdef"]).make("orders") + "\n")
+    monkeypatch.setenv("MESHQ_CONTROL_SECRET", "short")
+    assert run(app, ["control", "token", "orders"]).exit_code == 64
+
+
+def test_a_bad_mesh_file_is_64_with_every_fault(nowhere: Path) -> None:
+    (nowhere / "mesh.yaml").write_text("msh: x\napps:\n  - {service: A, version: 1, command: x}\n")
+    result = run(app, ["dev", "--check"])
+    assert result.exit_code == 64
+    lines = result.stderr.splitlines()
+    assert [line.split(": ")[1] for line in lines] == ["mesh.yaml", "mesh.yaml", "mesh.yaml"]
+    assert "line 1: msh: no such key; did you mean mesh?" in lines[0]
+
+
+def test_a_mesh_file_that_is_not_there_is_64() -> None:
+    result = run(app, ["dev"])
+    assert (result.exit_code, result.stderr) == (
+        64,
+        f"meshq: mesh.yaml: there is no such file; the least that will do is\n\n{LEAST}\n",
+    )
+
+
+def test_check_shows_what_would_run_and_runs_nothing(nowhere: Path) -> None:
+    (nowhere / "mesh.yaml").write_text(GOOD)
+    result = run(app, ["dev", "--check"])
+    assert result.exit_code == 0
+    assert result.stdout.splitlines()[-1] == "mesh.yaml: 1 app, no faults"
+    assert "orders  1.0.0    3600" in result.stdout
+    assert sorted(path.name for path in nowhere.iterdir()) == ["mesh.yaml"]
+
+
+def test_a_broker_of_its_own_needs_no_registry_of_its_own(nowhere: Path) -> None:
+    (nowhere / "mesh.yaml").write_text(GOOD)
+    assert run(app, ["dev", "--check", "--broker", "amqp://h/v"]).exit_code == 0
+    assert run(app, ["dev", "--check", "--broker", "amqp://h/v", "--registry", "redis://r"]).exit_code == 0
+
+
+def test_the_program_as_a_process() -> None:
+    def meshq(*arguments: str) -> "subprocess.CompletedProcess[str]":
+        command = [sys.executable, "-m", "meshq", *arguments]
+        return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
+
+    assert meshq("--version").stdout == f"meshq {__version__}\n"
+    shown = meshq("--help")
+    assert shown.returncode == 0
+    for name in ("dev", "call", "services", "instances", "queues", "sidecar"):
+        assert f"\n  {name} " in shown.stdout
+    assert meshq("call").returncode == 2
+
+
+def test_help_imports_no_server_code() -> None:
+    """It is there at once only because the commands import what they need when they run."""
+    script = (
+        "import sys; sys.argv = ['meshq', '--help']\nfrom meshq.__main__ import main\n"
+        "try: main()\nexcept SystemExit: pass\nprint('|'.join(sys.modules))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=environment(), capture_output=True, text=True, timeout=60, check=True
+    )
+    modules = set(done.stdout.splitlines()[-1].split("|"))
+    assert "typer" in modules
+    assert not modules & {
+        "pika",
+        "redis",
+        "pydantic",
+        "ruamel.yaml",
+        "rich.console",
+        "textual",
+        "http.client",
+        "httptools",
+        "asyncio",
+        "sqlite3",
+    }
+
+
+# --- formats ------------------------------------------------------------------------------------------------------------------
+
+SERVICES = [
+    {
+        "name": "orders",
+        "versions": [
+            {"version": "1.4.2", "topic": "orders.v1", "instances": 2, "ready": 1, "states": {"ready": 1, "down": 1}},
+            {"version": "2.0.0", "topic": None, "instances": 0, "ready": 0, "states": {}},
+        ],
+    }
+]
+INSTANCES = [
+    {
+        "id": "host-a", "service": "orders", "version": "1.4.2", "state": "ready", "lastSeen": "2026-11-22T11:58:50.000Z",
+        "address": "host:3600", "inFlight": 3, "capacity": 16, "metadata": {},
+    },
+    {
+        "id": "host-b", "service": "shopper", "version": "1.0.0", "state": "down", "lastSeen": None,
+        "address": "", "inFlight": 0, "capacity": 0, "metadata": {},
+    },
+]  # fmt: skip
+QUEUES = [
+    {
+        "topic": "orders.v1", "queue": "meshq.orders.v1.call", "kind": "call", "ready": 12, "inFlight": 0, "consumers": 0,
+        "oldestAgeSeconds": 3725.2, "inRate": 0.25, "outRate": 0.0, "dead": 0,
+    },
+    {
+        "topic": None, "queue": "meshq.lost", "kind": "lost", "ready": 1, "inFlight": None, "consumers": None,
+        "oldestAgeSeconds": None, "inRate": None, "outRate": None, "dead": None,
+    },
+]  # fmt: skip
+
+
+def shown(table: tables.Table) -> list[str]:
+    return [line.rstrip() for line in str(show.as_text(table)).splitlines()]
+
+
+def test_a_table_of_services() -> None:
+    assert shown(tables.services(SERVICES)) == [
+        "SERVICE  VERSION  TOPIC      INSTANCES  READY  STATES",
+        "orders   1.4.2    orders.v1          2      1  1 ready, 1 down",
+        "orders   2.0.0    -                  0      0  -",
+    ]
+
+
+def test_a_table_of_instances() -> None:
+    assert shown(tables.instances(INSTANCES, NOW)) == [
+        "SERVICE  VERSION  INSTANCE  STATE  LAST SEEN  IN FLIGHT  ADDRESS",
+        "orders   1.4.2    host-a    ready  1m10s ago       3/16  host:3600",
+        "shopper  1.0.0    host-b    down           -          -  -",
+    ]
+
+
+def test_the_table_of_instances_says_why_one_is_not_ready() -> None:
+    fault = {"reason": "GET /healthz answered 503", "since": "2026-11-22T11:58:50.000Z"}
+    sick = {**INSTANCES[0], "state": "unhealthy", "fault": fault}
+    unsure = {**sick, "fault": {**fault, "since": None}}
+    gateway = {**INSTANCES[0], "metadata": {"fault": "port 443 is taken\x1b"}}
+    assert [row[-1].text for row in tables.instances([sick, unsure, gateway], NOW).rows] == [
+        "unhealthy for 1m10s: GET /healthz answered 503",
+        "unhealthy: GET /healthz answered 503",
+        "port 443 is taken?",
+    ]
+
+
+def test_a_table_of_queues_says_what_is_not_known() -> None:
+    assert shown(tables.queues(QUEUES)) == [
+        "TOPIC      QUEUE                 KIND  READY  IN FLIGHT  CONSUMERS  OLDEST  IN/S  OUT/S  DEAD",
+        "orders.v1  meshq.orders.v1.call  call     12          0          0   1h02m   0.2    0.0     0",
+        "-          meshq.lost            lost      1          -          -       -     -      -     -",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("count", "said"), [(None, "an unknown number of events"), (1, "1 event"), (1200, "1,200 events")]
+)
+def test_what_is_counted_before_it_goes(count: int | None, said: str) -> None:
+    assert counted(count, "event") == said
+
+
+def test_colour_only_where_it_tells() -> None:
+    abandoned, lost = tables.queues(QUEUES).rows
+    assert [cell.style for cell in abandoned] == [""] * 5 + ["red"] + [""] * 4
+    assert {cell.style for cell in lost} == {""}
+    written = io.StringIO()
+    Console(file=written, force_terminal=True, color_system="standard").print(show.as_text(tables.queues(QUEUES)))
+    assert "\033[31m" in written.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("as_table", "said"),
+    [(tables.services, "no services"), (tables.instances, "no instances"), (tables.queues, "no queues")],
+)
+def test_nothing_to_show_is_said(
+    as_table: Callable[[Any], tables.Table], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    show.write([], as_table, Format.TABLE)
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert captured.err.startswith(said)
+
+
+def test_json_and_yaml_are_the_body_itself(capsys: pytest.CaptureFixture[str]) -> None:
+    show.write(QUEUES, tables.queues, Format.JSON)
+    assert json.loads(capsys.readouterr().out) == QUEUES
+    show.write(QUEUES, tables.queues, Format.YAML)
+    assert YAML(typ="safe").load(capsys.readouterr().out) == QUEUES
+
+
+def test_watching_repeats_documents_until_ctrl_c(capsys: pytest.CaptureFixture[str]) -> None:
+    def bodies() -> Iterator[Any]:
+        yield from [SERVICES] * 3
+        raise KeyboardInterrupt
+
+    show.show(bodies(), tables.services, Format.JSON, True)
+    lines = capsys.readouterr().out.splitlines()
+    assert [json.loads(line) for line in lines] == [SERVICES] * 3
+
+
+def every(command: Any) -> Iterator[Any]:
+    """With those in its groups."""
+    yield command
+    for below in getattr(command, "commands", {}).values():
+        yield from every(below)
+
+
+def test_each_help_has_examples_and_the_list_of_commands_whole_sentences() -> None:
+    program: Any = typer.main.get_command(app)
+    for command in every(program):
+        assert "\n  meshq " in (command.epilog or ""), command.name
+    room = 78 - 6 - max(map(len, program.commands))  # at a terminal of 80 columns
+    assert [name for name, each in program.commands.items() if each.get_short_help_str(room).endswith("...")] == []
+
+
+@pytest.mark.parametrize("example", [line for lines in EXAMPLES.values() for line in lines])
+def test_an_example_of_the_help_is_right(example: str) -> None:
+    """As far as its words are looked at before something is done."""
+    words, command = shlex.split(example.partition(" | ")[0]), typer.main.get_command(app)
+    while words and words[0] in (below := getattr(command, "commands", {})):
+        command = below[words.pop(0)]
+    command.make_context("meshq", words)

@@ -1,0 +1,169 @@
+"""The control API answers as its OpenAPI document says."""
+
+import json
+from typing import Any
+
+import jsonschema
+import pytest
+from openapi_spec_validator import validate
+
+from meshq.control import openapi
+from meshq.control.api import PATHS
+from meshq.control.tokens import Tokens
+from meshq.core import topology
+from meshq.core.maps import BadMap
+from meshq.core.policy_parsing import parse_policy
+from tests.support.rigs.control_mesh import SECRET, ControlMesh, told
+
+NAMED = {
+    "service": "orders",
+    "to": "orders",
+    "instance": "host-a",
+    "address": "orders@1",
+    "topic": "orders.v1",
+    "event": "paid@1",
+    "letter": "nothing",
+    "message": "0" * 32,
+    "subscription": "none",
+    "path": "x",
+}
+
+
+def _schema(document: dict[str, Any], operation: dict[str, Any], status: int) -> dict[str, Any] | None:
+    """Of the answer; None for one without a body."""
+    responses = operation["responses"]
+    said = responses.get(str(status)) or responses[f"{status // 100}XX"]
+    content = said.get("content")
+    if content is None:
+        return None
+    (kind,) = [kind for kind in content if kind != "text/event-stream"]
+    return {**content[kind]["schema"], "components": document["components"]}
+
+
+def test_answers_are_as_the_document_says() -> None:
+    async def story(mesh: ControlMesh) -> None:
+        mesh.register("orders", "host-a", "1.2.0")
+        await mesh.client.declare(topology.shared() + topology.service("orders.v1"))
+        await mesh.put("orders.v1.work")
+        token = Tokens("shop", [SECRET]).make("orders")
+        document = (await mesh.ask("GET", "/openapi.json")).body
+        validate(document)
+        policy = {"weights": {"1": 1}}
+        bodies = {
+            ("put", "/v1/routes/{service}"): policy,
+            ("post", "/v1/instances/{instance}/pause"): {"reason": "new disk", "for": "5m"},
+            ("post", "/v1/gc"): {"queues": []},
+            ("post", "/v1/dead/{topic}/replay"): {"all": True},
+            ("post", "/v1/dead/{topic}/drop"): {"all": True, "dryRun": True},
+            ("put", "/v1/services/{service}/instances/{instance}"): {"version": "1.0.0"},
+        }
+        statuses = set()
+        for path, operations in document["paths"].items():
+            target = path.format(**NAMED)
+            for method, operation in operations.items():
+                if method == "parameters" or "/v1/call/" in path or "/v1/publish/" in path:
+                    continue
+                body = bodies.get((method, path))
+                target += "?tap=a" if path == "/v1/tap" else ""
+                if "instances/{instance}" in path and method == "put":
+                    target = target.replace("host-a", "container")
+                answer = await mesh.ask(method.upper(), target, body, Meshq_Api="1", Meshq_Token=token)
+                statuses.add(answer.status)
+                schema = _schema(document, operation, answer.status)
+                if schema is None:
+                    assert answer.answer.body == b"", (method, path)
+                else:
+                    jsonschema.validate(answer.body, schema)
+        assert statuses == {200, 201, 204, 404, 409, 503}, "503: this mesh has no figures for scaling"
+
+    told(story)
+
+
+def test_a_method_that_the_document_lacks_is_refused_with_those_that_it_has() -> None:
+    async def story(mesh: ControlMesh) -> None:
+        for path, operations in openapi.document("1.0.0")["paths"].items():
+            there = {method.upper() for method in operations} - {"PARAMETERS"}
+            there |= {"HEAD"} if "GET" in there else set()
+            for method in {"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"} - there:
+                refused = await mesh.change(method, path.format(**NAMED))
+                assert (refused.status, set(refused.field("Allow").split(", "))) == (405, there), (method, path)
+
+    told(story)
+
+
+def test_every_path_of_the_api_is_in_the_document() -> None:
+    async def story(mesh: ControlMesh) -> None:
+        paths = (await mesh.ask("GET", "/openapi.json")).body["paths"]
+        said = {word.strip(",").partition("/<")[0] for word in PATHS.split() if word.startswith("/v1/")}
+        assert said == {"/".join(path.split("/")[:3]) for path in paths}
+
+    told(story)
+
+
+def test_long_lists_come_in_pages_that_miss_nothing_while_others_go() -> None:
+    async def story(mesh: ControlMesh) -> None:
+        for number in range(7):
+            mesh.register("orders", f"host-{number}")
+        whole = (await mesh.ask("GET", "/v1/instances")).body
+        assert len(whole) == 7
+        seen: list[str] = []
+        target = "/v1/instances?service=orders&limit=3"
+        while target:
+            page = await mesh.ask("GET", target)
+            seen += [each["id"] for each in page.body]
+            if len(seen) == 3:
+                mesh.registry.deregister("orders", "host-2", mesh.instance("orders", "host-2").generation)
+            link = page.field("Link")
+            assert link == "" or link.endswith('; rel="next"')
+            target = link and "/v1/instances" + link[1 : link.index(">")]
+        assert seen == [each["id"] for each in whole]
+        for wrong in ("limit=0", "limit=x", "limit=99999", "limit=00000000199999"):
+            refused = await mesh.ask("GET", f"/v1/instances?{wrong}")
+            assert (refused.status, refused.body["code"]) == (400, "bad-request")
+
+    told(story)
+
+
+def test_refusals_are_problems() -> None:
+    async def story(mesh: ControlMesh) -> None:
+        for method, target, status in (("POST", "/v1/services", 405), ("GET", "/v1/nothing", 404)):
+            refused = await mesh.ask(method, target)
+            assert (refused.status, refused.body["status"]) == (status, status)
+            assert refused.field("Content-Type") == "application/problem+json"
+        assert json.loads(refused.answer.body)["detail"].startswith("here are ")
+
+    told(story)
+
+
+def test_policies_and_durations_are_valid_where_the_api_takes_them() -> None:
+    document = openapi.document("1.0.0")
+    body = document["paths"]["/v1/routes/{service}"]["put"]["requestBody"]["content"]["application/json"]["schema"]
+    valid = jsonschema.Draft202012Validator(body).is_valid
+    good: list[dict[str, Any]] = [
+        {},
+        {"whenAbsent": "fail"},
+        {"whenAbsent": "fallback", "fallback": ["1"]},
+        {"fallback": ["1"], "weights": {"1": 0, "2": 1}},
+        {"timeout": "1d", "retry": {"attempts": 2, "delays": ["90061001ms"]}},
+    ]
+    for policy in good:
+        assert valid(policy), policy
+        parse_policy("orders", policy)
+    wrong: list[dict[str, Any]] = [
+        {"whenAbsent": "fallback"},
+        {"whenAbsent": "fallback", "fallback": []},
+        {"weights": {"1": 0}},
+        {"mirror": {"to": "1", "percent": 5, "from": "2"}},
+        {"fallback": ["1", "1"]},
+    ]
+    for policy in wrong:
+        assert not valid(policy), policy
+        with pytest.raises(BadMap):
+            parse_policy("orders", policy)
+
+
+def test_a_service_with_a_hyphen_may_be_retired() -> None:
+    (address,) = openapi.document("1.0.0")["paths"]["/v1/retire/{address}"]["parameters"]
+    valid = jsonschema.Draft202012Validator(address["schema"]).is_valid
+    assert valid("order-lines@1")
+    assert not valid("order-lines")

@@ -1,0 +1,226 @@
+"""The way of one message, told by what the instances remember of it, its dead letters and the broker's figures."""
+
+import asyncio
+import json
+from collections import deque
+from sys import getsizeof
+from typing import Any
+
+import pytest
+
+from meshq.adapters.clock import ManualClock
+from meshq.control.dead.letters import DeadLetters
+from meshq.control.errors import Unreachable
+from meshq.control.trace import Traces, compose
+from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, as_json
+from meshq.core.instances import ADMIN, Instance, ServiceRecord, Snapshot, State
+from meshq.core.journal import LARGEST, MOST, MOST_BYTES, Journal, is_meant
+from meshq.core.message import Request
+from meshq.core.names import parse_version
+from meshq.logs import JsonLines
+from meshq_sidecar.api import access_log
+from meshq_sidecar.inbound.received import as_request
+from tests.support.rigs.durable import SENDER, World, story
+from tests.support.virtual_time import pass_time
+from tests.unit.sidecar.inbound.test_native_messages import Foreign
+
+ID = "0123456789abcdef" * 3
+SENT = Request(ID, "POST", b"/a?secret", [(b"Host", b"orders.mesh")], b"x", SENDER, accepted_ms=1_700_000_000_000)
+
+
+def steps_of(world: World) -> list[dict[str, Any]]:
+    """What the one instance of orders tells of it, as its admin port does."""
+    clock, receiver = world.clock, world.one.receiver
+    told = list(receiver.journal.steps(ID[:12], clock.monotonic(), clock.mesh_ms()))
+    for job, started in receiver.work.find(ID):
+        step = "at-app" if started else "fetched"
+        told.append(
+            {"id": ID, "step": step, "at": clock.mesh_ms(), "topic": job.source.topic, "attempt": job.request.attempt}
+        )
+    return [{**step, "by": "orders/2.1.0/i-1"} for step in told]
+
+
+def test_a_message_is_found_wherever_it_is() -> None:
+    async def test(world: World) -> None:
+        def now() -> tuple[str, list[str]]:
+            found = compose(ID, steps_of(world), (), (), world.clock.mesh_ms())
+            return found["state"], [step["text"] for step in found["steps"]]
+
+        await pass_time(2)
+        world.send(SENT)
+        (asked,) = await world.one.asked(1)
+        assert now() == ("running", [])
+        await pass_time(0.5)
+        asked.ok(status=500)
+        first = ["waited in the queue", "attempt 1: the app answered 500; tried again later"]
+        assert now() == ("retrying", first)
+        await pass_time(2)
+        second = (await world.one.asked(2))[1]
+        second.ok()
+        await world.result()
+        assert now() == ("done", [*first, "waited in the queue", "attempt 2: the app answered 200"])
+        steps = compose(ID, steps_of(world), (), (), world.clock.mesh_ms())["steps"]
+        waited, tried, again, _ = [step["seconds"] for step in steps]
+        assert (waited, tried) == (pytest.approx(2, abs=0.1), pytest.approx(0.5, abs=0.1))
+        assert again >= 1, "the delay before the second attempt"
+
+    story(test)
+
+
+def sent(**more: Any) -> dict[str, Any]:
+    """What the sender's sidecar tells of a durable call."""
+    told = {
+        "id": ID, "step": "sent", "by": "shop/1.0.0/s-1", "at": 1000, "seconds": 0.002, "topic": "orders.v2",
+        "code": "202", "request": "POST /a", "durable": True, "dueAt": 1002,
+    }  # fmt: skip
+    return told | more
+
+
+def tried(**more: Any) -> dict[str, Any]:
+    told = {
+        "id": ID, "step": "tried", "by": "orders/2.1.0/o-1", "at": 3000, "seconds": 0.5, "topic": "orders.v2",
+        "attempt": 1, "replays": 0, "code": 400, "then": "dead", "again": None, "sentAt": 1001, "fetchedAt": 2999,
+    }  # fmt: skip
+    return told | more
+
+
+QUEUES = [
+    {"topic": "orders.v2", "kind": kind, "queue": f"meshq.orders.v2.{kind}", "ready": 7, "consumers": 0}
+    for kind in ("call", "work")
+]
+LETTER = {"topic": "orders.v2", "reason": "rejected", "method": "POST", "path": "/a"}
+LEFT = {"id": ID, "step": "left", "by": "", "at": 3500, "topic": "orders.v2", "detail": "the queue images"}
+OTHERS = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then": "done"}
+
+
+@pytest.mark.parametrize(
+    ("told", "letters", "state", "now"),
+    [
+        ([sent()], [], "waiting", "in the queue of orders.v2 (meshq.orders.v2.work: 7 waiting, 0 consumers)"),
+        ([sent(dueAt=3_600_000)], [], "waiting", "held back until 1970-01-01T01:00:00.000Z, as its sender asked"),
+        ([sent(code="overloaded")], [], "failed", "POST /a was refused: overloaded"),
+        ([sent(durable=False, code="deadline")], [], "failed", "POST /a was answered with deadline"),
+        ([sent(), tried()], [LETTER], "dead", "a dead letter (rejected); `meshq dead show orders.v2 0123456789ab` shows it"),
+        ([], [LETTER], "dead", "a dead letter (rejected)"),
+        ([sent(), tried()], [], "done", "its dead letter of orders.v2 is gone: it was replayed or dropped"),
+        ([sent(), LEFT | {"at": 1002}], [], "done", "out of the mesh's sight: it was sent on to the queue images"),
+        ([tried(), LEFT], [], "done", "out of the mesh's sight"),
+        ([tried(), LEFT], [LETTER], "dead", "a dead letter (rejected)"),
+        ([sent(), tried(), tried(**OTHERS)], [LETTER], "dead", "a dead letter (rejected)"),
+        (
+            [{"id": ID, "step": "record", "at": 0, "by": "", "status": "done", "code": 200, "reason": None}],
+            [],
+            "done",
+            "the request is done: answered with 200",
+        ),
+    ],
+)  # fmt: skip
+def test_where_it_is_now(told: list[dict[str, Any]], letters: list[dict[str, Any]], state: str, now: str) -> None:
+    found = compose(ID, told, letters, QUEUES, 10_000)
+    assert found["state"] == state
+    assert found["now"].startswith(now)
+
+
+def test_only_the_random_ids_of_meshq_are_found_by_their_beginning() -> None:
+    assert is_meant(ID, ID[:12])
+    assert is_meant(f"{ID}-callback", ID)
+    for other in ("order-2026-0001", as_request(Foreign()).id):
+        assert is_meant(other, other)
+        assert not is_meant(other, other[:12])
+
+
+def test_the_wait_for_an_attempt_comes_after_the_one_before_however_short_that_was() -> None:
+    failed = tried(seconds=0.0004, code=500, then="again", again=4000)
+    steps = compose(ID, [failed, tried(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
+    assert [step["text"] for step in steps] == [
+        "waited in the queue",
+        "attempt 1: the app answered 500; tried again later",
+        "waited in the queue",
+        "attempt 2: the app answered 200",
+    ]
+
+
+def test_a_sidecar_that_names_no_time_for_the_next_attempt_breaks_no_trace() -> None:
+    assert compose(ID, [tried(code=500, then="again", again=None)], (), (), 10_000)["state"] == "waiting"
+
+
+def test_the_time_as_a_dead_letter_is_no_wait_in_the_queue() -> None:
+    replayed = {"id": ID, "step": "replayed", "by": "meshq-control", "at": 9_000_000, "topic": "", "detail": ""}
+    again = tried(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, then="done")
+    for told, waited in (([sent(), tried(), replayed, again], 0.5), ([sent(), tried(), again], 0.1)):
+        steps = compose(ID, told, (), (), 9_100_000)["steps"]
+        assert [step["seconds"] for step in steps if step["step"] == "waited"] == [1.999, waited]
+        assert steps[-1]["text"] == "attempt 1 after replay 1: the app answered 200"
+
+
+def test_who_does_not_answer_is_named_and_what_is_not_known_is_left_out() -> None:
+    hostile = [
+        *(sent(id=ident) for ident in ("another-message", f"{ID}-longer")),
+        *(sent(**{field: value}) for field, value in (("topic", ["x"]), ("seconds", float("nan")), ("at", 10**400))),
+    ]
+    answers: dict[int, Any] = {
+        1: [sent(), {"id": ID, "step": "of a later version", "at": 1}, {"id": ID, "step": "tried", "at": 1}],
+        2: {"detail": "this is no sidecar"},
+        4: hostile,
+        5: b"[" * 100_000,
+    }
+
+    async def ask(host: str, port: int, request: HttpRequest, timeout: float) -> HttpResponse | Failed:
+        assert (host, request.target) == ("10.0.0.7", f"/trace/{ID}".encode())
+        found = answers.get(port)
+        if isinstance(found, bytes):
+            return HttpResponse(200, [], found)
+        return Failed(Failure.REFUSED, "nobody there") if found is None else as_json(found)
+
+    async def picture() -> Snapshot:
+        one = parse_version("1.0.0")
+        members = [
+            Instance("shop", f"s-{port}", one, (1,), State.READY, endpoints={ADMIN: f"10.0.0.7:{port}"})
+            for port in (1, 2, 3, 4, 5)
+        ]
+        return Snapshot(1, {"shop": ServiceRecord("shop", {1: one}, tuple(members))})
+
+    async def queues() -> list[dict[str, Any]]:
+        return QUEUES
+
+    def dead() -> DeadLetters:
+        raise Unreachable("the broker is away")
+
+    found = asyncio.run(Traces(ask, picture, dead, queues, Journal(), ManualClock()).find(ID))
+    assert [(step["step"], step["by"]) for step in found["steps"]] == [("sent", "shop/1.0.0/s-1")]
+    assert found["silent"] == ["shop/1.0.0/s-2", "shop/1.0.0/s-3", "shop/1.0.0/s-5", "the broker, about dead letters"]
+
+
+def test_what_is_remembered_is_bounded_and_what_failed_is_remembered_longer() -> None:
+    journal, good, bad = Journal(), HttpResponse(200, []), HttpResponse(500, [])
+    journal.sent(ID, 0.0, 1.0, "orders.v2", "no-instance", "GET", b"/", None)
+    journal.tried(SENT, "orders.v2", 0.0, 0.0, 1.0, bad, bad)
+    path, others = b"/" + b"x" * 60_000, [f"{number:064}" for number in range(2 * MOST)]
+    for ident in others:
+        journal.sent(ident, 0.0, 1.0, "orders.v2", "200", "GET", path, None)
+        journal.tried(SENT._replace(id=ident), "orders.v2", 0.0, 0.0, 1.0, good, good)
+    assert [step["code"] for step in journal.steps(ID, 0.0, 0)] == ["no-instance", 500]
+    entries = [entry for kind in vars(journal).values() if isinstance(kind, deque) for entry in kind]
+    assert len(entries) == 2 * MOST + 2
+    values = [[entry, *(value for value in entry if not isinstance(value, type))] for entry in entries]
+    assert max(sum(map(getsizeof, each)) for each in values) <= LARGEST
+    assert 5 * MOST * LARGEST <= MOST_BYTES
+
+
+def test_the_access_log_has_a_line_for_each_entry(caplog: pytest.LogCaptureFixture) -> None:
+    journal, good = Journal(), HttpResponse(200, [])
+    journal.sent("a", 1.0, 1.5, "orders.v2", "200", "GET", b"/a?secret", None)
+    journal.listeners.append(access_log.write)
+    journal.sent(ID, 1.0, 1.5, "orders.v2", "200", "GET", b"/a?secret", None)
+    journal.tried(SENT, "orders.v2", 1.0, 1.25, 1.5, good, good)
+    sent, tried = [json.loads(JsonLines().format(record)) for record in caplog.records]
+    assert (sent["direction"], sent["method"], sent["path"], sent["code"], sent["seconds"]) == (
+        "out",
+        "GET",
+        "/a",
+        "200",
+        0.5,
+    )
+    assert (tried["direction"], tried["attempt"], tried["waited"], tried["then"]) == ("in", 1, 0.25, "answered")
+    assert {line["id"] for line in (sent, tried)} == {ID}
+    assert {line["logger"] for line in (sent, tried)} == {"meshq.access"}

@@ -1,0 +1,323 @@
+"""Who may come in through the gateway: addresses, keys, rates, and pages of other origins."""
+
+import asyncio
+import json
+from base64 import b64encode
+from collections.abc import Mapping
+from hashlib import sha256
+from http.client import IncompleteRead
+from pathlib import Path
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from meshq.adapters.clock import ManualClock
+from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.core.http import Headers, HttpResponse, header
+from meshq.gateway import config, rates
+from meshq.gateway.access import AccessGuard, AccessGuards, read_clients
+from meshq.gateway.config import AccessRules, ClientLimit, Cors
+from meshq.gateway.cors import PreparedCors
+from meshq.gateway.matching import Asked
+from meshq.gateway.rates import ClientRate, SharedRates
+from meshq.gateway.rules import prepare
+from meshq.ports import StoreAway
+from tests.support.fakes.doubles import until
+
+
+class Time:
+    now = 1000.0
+
+
+def guard(folder: Path = Path(), time: type[Time] = Time, **settings: object) -> AccessGuard:
+    return AccessGuard(AccessRules.model_validate(settings), "shop", folder, lambda: time.now)
+
+
+def status(found: Headers | HttpResponse) -> int:
+    return found.status if isinstance(found, HttpResponse) else 200
+
+
+def test_only_named_networks_come_in() -> None:
+    near = guard(networks=["10.0.0.0/8", "2001:db8::/32"])
+    addresses = ("10.1.2.3", "::ffff:10.1.2.3", "2001:db8::7", "11.0.0.1", "::ffff:11.0.0.1", "unknown")
+    behind_azure = ("10.1.2.3:49152", "[2001:db8::7]:49152", "11.0.0.1:49152")
+    assert [status(near.admit([], each)) for each in addresses] == [200, 200, 200, 403, 403, 403]
+    assert [status(near.admit([], each)) for each in behind_azure] == [200, 200, 403]
+    refusal = near.admit([], "11.0.0.1")
+    assert isinstance(refusal, HttpResponse)
+    assert b"access.networks of shop does not name 11.0.0.1" in refusal.body
+
+
+def test_a_client_shows_its_key_in_one_of_three_ways_and_the_app_gets_its_name(tmp_path: Path) -> None:
+    digest = sha256(b"k2").hexdigest()
+    (tmp_path / "clients").write_text(f"# partners\nacme: k1\n\nglobex: sha256:{digest}\n")
+    known = guard(tmp_path, clients="clients")
+
+    def basic(text: bytes) -> Headers:
+        return [(b"Authorization", b"Basic " + b64encode(text))]
+
+    for shown, name in (
+        (basic(b"acme:k1"), b"acme"),
+        ([(b"authorization", b"bearer k2")], b"globex"),
+        ([(b"x-api-key", b"k2")], b"globex"),
+    ):
+        found = known.admit([(b"X-Forwarded-User", b"root"), *shown, (b"Accept", b"*/*")], "::1")
+        assert found == [(b"Accept", b"*/*"), (b"X-Forwarded-User", name)]
+    for wrong in (
+        [],
+        basic(b"acme:k2"),
+        basic(b"nobody:"),
+        basic(b"acme"),
+        [(b"Authorization", b"Basic !")],
+        [(b"X-API-Key", b"")],
+    ):
+        refusal = known.admit(wrong, "::1")
+        assert isinstance(refusal, HttpResponse)
+        assert refusal.status == 401
+        assert header(refusal.headers, b"www-authenticate")
+
+
+def test_a_wrong_file_of_clients_is_reported_without_its_keys(tmp_path: Path) -> None:
+    for text, said in (
+        ("acme: secret key\n", "line 1: write a client as"),
+        ("a: b\na: c\n", "line 2: a is there twice"),
+    ):
+        (tmp_path / "clients").write_text(text)
+        with pytest.raises(ValueError, match=said) as error:
+            read_clients(tmp_path / "clients")
+        assert "secret" not in str(error.value)
+
+
+def test_each_client_has_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Later(Time):
+        now = 5.0
+
+    limited = guard(time=Later, rate={"requests": 3, "per": "30s"})
+    assert [status(limited.admit([], "10.0.0.1")) for _ in range(5)] == [200, 200, 200, 429, 429]
+    refusal = limited.admit([], "10.0.0.1")
+    assert isinstance(refusal, HttpResponse)
+    assert header(refusal.headers, b"retry-after") == b"10"
+    assert b"access.rate of shop allows 3 requests in 30s: come again in 10 s" in refusal.body
+    assert [status(limited.admit([], f"::ffff:10.0.0.{host}")) for host in range(1, 6)] == [429, 200, 200, 200, 200]
+    assert status(limited.admit([], "10.0.0.1:49152")) == 429, "another port makes no other client"
+    # A customer has a whole /64.
+    assert [status(limited.admit([], f"2001:db8::{host}")) for host in range(4)] == [200, 200, 200, 429]
+    Later.now += 10
+    assert [status(limited.admit([], "10.0.0.1")) for _ in range(2)] == [200, 429]
+    Later.now += 1000
+    assert [status(limited.admit([], "10.0.0.1")) for _ in range(4)] == [200, 200, 200, 429]
+    # Nobody can fill the memory with addresses.
+    monkeypatch.setattr(rates, "MOST_CLIENTS", 10)
+    for host in range(100):
+        limited.admit([], f"10.1.0.{host}")
+    assert len(limited._rate._due) == 10  # type: ignore[union-attr]
+
+
+def test_an_address_cannot_try_many_keys(tmp_path: Path) -> None:
+    (tmp_path / "clients").write_text("acme: k1\n")
+    limited = guard(tmp_path, clients="clients", addressRate={"requests": 3, "per": "1m"})
+    keys: list[Headers] = [[(b"X-API-Key", key)] for key in (b"a", b"b", b"k1", b"k1", b"c")]
+    assert [status(limited.admit(key, "10.0.0.1")) for key in keys] == [401, 401, 200, 429, 429]
+    refusal = limited.admit(keys[0], "10.0.0.1")
+    assert isinstance(refusal, HttpResponse)
+    assert b"access.addressRate of shop" in refusal.body
+    assert status(limited.admit(keys[2], "10.0.0.2")) == 200
+
+
+class AwayStore(EmbeddedStore):
+    away = False
+
+    async def spend(self, service: str, seconds: Mapping[str, float]) -> Mapping[str, float]:
+        if self.away:
+            raise StoreAway("Redis is away, says the test")
+        return await super().spend(service, seconds)
+
+
+def test_gateways_count_together(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "meshq.gateway.rates")
+    clock = ManualClock()
+    limit = ClientLimit.model_validate({"requests": 4, "per": "1m"})
+
+    async def scene() -> None:
+        store = AwayStore(clock)
+        gateways = [SharedRates(store, "gateway", clock.monotonic) for _ in range(2)]
+        here, there = (ClientRate(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
+
+        def passes(rate: ClientRate, client: str = "ann") -> bool:
+            return rate.refusal(client, clock.monotonic()) is None
+
+        assert [passes(here) for _ in range(3)] == [True] * 3
+        await until(lambda: store._get(f"spent:gateway:{here.account('ann')}", float))
+        assert passes(there)
+        await until(lambda: there._due["ann"] >= clock.monotonic() + 60)
+        assert not passes(there), "with its first request it has learned of the others"
+        assert passes(there, "bob")
+        clock.advance(15)
+        assert [passes(there) for _ in range(2)] == [True, False]
+        # Without the store each counts alone.
+        store.away = True
+        assert [passes(each, "eve") for each in (here, there) for _ in range(5)] == [*[True] * 4, False] * 2
+        await until(lambda: len(caplog.messages) == 2)
+        assert "each gateway counts alone" in caplog.messages[0]
+        store.away = False
+        assert passes(here, "joe")
+        await until(lambda: len(caplog.messages) == 3)
+        assert "count together again" in caplog.messages[2]
+        for each in gateways:
+            await each.close()
+
+    asyncio.run(scene())
+
+
+def told(cors: PreparedCors, origin: bytes | None) -> dict[bytes, bytes]:
+    return dict(cors.answer(origin))
+
+
+def test_pages_of_named_origins_may_call() -> None:
+    some = PreparedCors(
+        Cors.model_validate(
+            {
+                "allowOrigins": ["https://a.example", "https://*.b.example"],
+                "allowCredentials": True,
+                "allowHeaders": ["X-A"],
+            }
+        )
+    )
+    for origin in (b"https://a.example", b"https://x.b.example"):
+        assert told(some, origin) == {
+            b"Access-Control-Allow-Origin": origin,
+            b"Access-Control-Allow-Credentials": b"true",
+            b"Vary": b"Origin",
+        }
+    for stranger in (b"http://a.example", b"https://b.example", b"https://.b.example", b"null", None):
+        assert told(some, stranger) == {b"Vary": b"Origin"}
+    asked = [(b"Origin", b"https://a.example"), (b"Access-Control-Request-Method", b"PUT")]
+    preflight = some.preflight(asked)
+    assert preflight.status == 204
+    assert header(preflight.headers, b"access-control-allow-methods") == b"GET, HEAD, POST"
+    assert header(preflight.headers, b"access-control-allow-headers") == b"X-A"
+    everybody = PreparedCors(Cors.model_validate({"allowOrigins": ["*"], "allowMethods": ["*"]}))
+    assert told(everybody, b"null") == {b"Access-Control-Allow-Origin": b"*"}
+    trusting = PreparedCors(Cors.model_validate({"allowOrigins": ["*"], "allowCredentials": True}))
+    assert told(trusting, b"https://c.example")[b"Access-Control-Allow-Origin"] == b"https://c.example"
+    assert told(trusting, b"null") == {b"Vary": b"Origin"}
+    assert header(everybody.preflight(asked).headers, b"access-control-allow-methods") == b"PUT"
+
+
+def token(key: ec.EllipticCurvePrivateKey, ident: str = "k1", algorithm: str = "ES256", **claims: object) -> bytes:
+    body = {"iss": "https://login.example/", "sub": "ann", "aud": "shop", "exp": 4e9, "roles": ["a", "b"], **claims}
+    return jwt.encode({k: v for k, v in body.items() if v}, key, algorithm, {"kid": ident}).encode()
+
+
+def write_keys(file: Path, **keys: ec.EllipticCurvePrivateKey) -> None:
+    public = [jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True) | {"kid": k} for k, key in keys.items()]
+    secret = {"kty": "oct", "k": "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXM", "kid": "secret"}
+    file.write_text(json.dumps({"keys": [*public, secret]}))
+
+
+def test_only_tokens_of_the_issuer_come_in(tmp_path: Path) -> None:
+    key, other = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    write_keys(tmp_path / "jwks.json", k1=key)
+    rules = {
+        "issuer": "https://login.example/",
+        "jwks": "jwks.json",
+        "audiences": ["shop"],
+        "claims": {"sub": "X-User", "roles": "X-Roles", "none": "X-None"},
+    }
+    guards = AccessGuards(lambda: Time.now)
+    known = guards.make(AccessRules.model_validate({"tokens": rules}), "shop", tmp_path)
+    assert known is not None
+    bearer = (b"Authorization", b"Bearer " + token(key, roles=["a", "b", "c,admin"]))
+    unchecked = (b"authorization", b"Bearer " + token(other))
+    assert known.admit([(b"X-User", b"root"), (b"x-none", b"1"), bearer, unchecked], "::1") == [
+        bearer,
+        (b"X-User", b"ann"),
+        (b"X-Roles", b"a,b"),
+    ]
+    for wrong, said in (
+        (token(other), "Signature verification failed"),
+        (token(key, "k2"), "its key is not one of the issuer's"),
+        (token(key, exp=1000), "expired"),
+        (token(key, exp=None), "exp"),
+        (token(key, aud="other"), "Audience"),
+        (token(key, iss="https://evil.example/"), "issuer"),
+        (
+            jwt.encode({"sub": "ann"}, "secret-secret-secret-secret-secret-s", "HS256", {"kid": "secret"}).encode(),
+            "its key",
+        ),
+        (jwt.encode({"sub": "ann"}, None, "none", {"kid": "k1"}).encode(), ""),
+        (b"x.y.z", ""),
+    ):
+        refusal = known.admit([(b"Authorization", b"Bearer " + wrong)], "::1")
+        assert isinstance(refusal, HttpResponse)
+        assert refusal.status == 401
+        assert said.lower() in refusal.body.decode().lower()
+    # With a claim, all who have the same value in it are one client.
+    limit = {"requests": 2, "per": "1m", "claim": "tenant"}
+    of_tenants = guards.make(AccessRules.model_validate({"tokens": rules, "rate": limit}), "shop", tmp_path)
+    assert of_tenants is not None
+    shown = [
+        {"tenant": "t1"},
+        {"tenant": "t1", "sub": "bob"},
+        {"tenant": "t1"},
+        {"tenant": "t2"},
+        {},
+        {},
+        {},
+        {"sub": "t1"},
+    ]
+    assert [
+        status(of_tenants.admit([(b"Authorization", b"Bearer " + token(key, **claims))], "::1")) for claims in shown
+    ] == [200, 200, 429, 200, 200, 200, 429, 200]
+    (tmp_path / "wrong").write_text("{}")
+    with pytest.raises(ValueError, match="is no set of public keys"):
+        guards.make(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
+
+
+def test_an_issuer_that_breaks_off_its_answer_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Later(Time):
+        now = 5.0
+
+    def broken_off(*_: object, **__: object) -> None:
+        raise IncompleteRead(b'{"keys": [')
+
+    monkeypatch.setattr("urllib.request.urlopen", broken_off)
+    guards = AccessGuards(lambda: Later.now)
+    tokens = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
+    guards.make(AccessRules.model_validate({"tokens": tokens}), "shop", Path())
+    Later.now += 10
+    (keys,) = guards.due
+    keys.renew()
+    assert not guards.due
+
+
+def test_nobody_says_on_an_open_route_what_tokens_say_on_others(tmp_path: Path) -> None:
+    write_keys(tmp_path / "jwks.json", k1=ec.generate_private_key(ec.SECP256R1()))
+    (tmp_path / "gateway.yaml").write_text("""
+routes:
+  - access: {tokens: {issuer: "https://login.example/", jwks: jwks.json, claims: {sub: X-User}}}
+    rules:
+      - backendRefs: [orders]
+      - {matches: [{path: /open}], access: {}, backendRefs: [orders]}
+""")
+    rules = prepare(config.read(tmp_path / "gateway.yaml"), AccessGuards(lambda: Time.now))
+    found = rules.table.find(8080, "shop.example", Asked(b"GET", b"/open", b"", []))
+    assert found is not None
+    assert found.rule.guard is not None
+    assert found.rule.guard.admit([(b"x-user", b"root"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
+
+
+def test_nobody_says_on_an_open_route_who_clients_are_on_others(tmp_path: Path) -> None:
+    """A load balancer may pass on whatever its clients say there."""
+    (tmp_path / "clients").write_text("acme: k1\n")
+    (tmp_path / "gateway.yaml").write_text("""
+routes:
+  - rules: [{matches: [{path: /open}], backendRefs: [orders]}]
+  - {access: {clients: clients}, rules: [{backendRefs: [orders]}]}
+""")
+    rules = prepare(config.read(tmp_path / "gateway.yaml"), AccessGuards(lambda: Time.now))
+    found = rules.table.find(8080, "shop.example", Asked(b"GET", b"/open", b"", []))
+    assert found is not None
+    assert found.rule.guard is not None
+    assert found.rule.guard.admit([(b"X-Forwarded-User", b"acme"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]

@@ -1,0 +1,100 @@
+"""The SDK is light: an app that imports it loads none of what the mesh's own programs need, and nothing that it does not use yet."""
+
+import json
+import re
+import subprocess
+import sys
+from importlib.metadata import packages_distributions
+from typing import Any
+
+import pytest
+
+from tests.support import ROOT
+
+HEAVY = (
+    *("pika", "redis", "httptools", "uvloop", "prometheus_client", "ruamel", "dns", "sqlite3"),
+    *("pydantic", "pydantic_core", "h11", "typer", "rich"),
+    *("fastapi", "starlette", "flask", "django", "uvicorn", "aiohttp", "requests"),
+    *("meshq.adapters", "meshq.settings", "meshq_sidecar", "meshq.cli", "meshq.testing"),
+    *("hashlib", "hmac", "secrets", "meshq.core.policy"),
+)
+RATIO = 4.0
+"""The SDK's import beside that of asyncio and json, which every app of it has: about twice as long when this was written."""
+ROUNDS = 5
+
+_MODULES = "import json, sys; from meshq import Mesh, Service; print(json.dumps(sorted(sys.modules)))"
+_TIMES = """
+import json, sys, time
+a = time.perf_counter()
+import asyncio, json
+b = time.perf_counter()
+from meshq import Mesh, Service, Context, Problem
+c = time.perf_counter()
+print(json.dumps([b - a, c - b]))
+"""
+
+
+def answer(program: str) -> Any:
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    return json.loads(done.stdout)
+
+
+@pytest.fixture(scope="module")
+def modules() -> set[str]:
+    return set(answer(_MODULES))
+
+
+@pytest.mark.parametrize("name", HEAVY)
+def test_it_does_not_load(name: str, modules: set[str]) -> None:
+    assert not {each for each in modules if each == name or each.startswith(name + ".")}
+
+
+def test_it_loads_about_as_fast_as_asyncio_does() -> None:
+    """In the same process, and the best of some: a machine that is busy is so for both."""
+    pairs = [answer(_TIMES) for _ in range(ROUNDS)]
+    base, own = (min(each) for each in zip(*pairs, strict=True))
+    assert own < RATIO * base, f"{own * 1000:.0f} ms beside {base * 1000:.0f} ms"
+
+
+def test_the_sidecar_loads_nothing_of_the_sdk_and_dnspython_only_for_a_question() -> None:
+    found = answer("import json, sys, meshq, meshq_sidecar.app; print(json.dumps(sorted(sys.modules)))")
+    assert not [name for name in found if name == "dns" or name.startswith(("dns.", "meshq.sdk"))]
+
+
+def test_the_sidecar_loads_only_packages_that_its_image_has() -> None:
+    """The tests' environment has every extra, and would hide such an import."""
+    script = "import json, sys; before = set(sys.modules); import meshq_sidecar.app"
+    found = answer(f"{script}; print(json.dumps(sorted(set(sys.modules) - before)))")
+    lock = (ROOT / "sidecar" / "requirements.lock").read_text()
+    locked = {"meshq", *re.findall(r"^[a-z0-9-]+", lock, re.MULTILINE)}
+    packages = packages_distributions()
+    loaded = {re.sub(r"[._]", "-", each.lower()) for name in found for each in packages.get(name, ())}
+    assert "httptools" in loaded
+    assert loaded <= locked
+
+
+SETTINGS = {
+    "MESHQ_SERVICE": "orders",
+    "MESHQ_SERVICE_VERSION": "1.0.0",
+    "MESHQ_BROKER_URL": "amqp://127.0.0.1",
+    "MESHQ_REGISTRY_URL": "redis://127.0.0.1",
+}
+"""Of a sidecar: where they are wrong, it says that first."""
+
+
+@pytest.mark.parametrize(
+    ("program", "module", "missing", "extra"),
+    [
+        ("meshq", "meshq.__main__", "typer", "cli"),
+        ("meshq", "meshq.__main__", "ruamel", "cli"),  # typer may be there for the app's own sake
+        ("meshq-sidecar", "meshq_sidecar.__main__", "uvloop", "sidecar"),
+    ],
+)
+def test_a_program_says_what_to_install(program: str, module: str, missing: str, extra: str) -> None:
+    script = f"import sys; sys.modules[{missing!r}] = None; sys.argv = [{program!r}, 'dev']\n"
+    script += f"from {module} import main; main()"
+    done = subprocess.run(
+        [sys.executable, "-c", script], env=SETTINGS, capture_output=True, text=True, check=False, timeout=60
+    )
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr == f"{program}: {missing} is not installed: pip install 'meshq[{extra}]'\n"
