@@ -2,6 +2,7 @@
 tests/support/servers/ for where they come from."""
 
 import gc
+import inspect
 import os
 import signal
 import warnings
@@ -19,6 +20,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.compat import programs
 from tests.support import ROOT
+from tests.support.harness import Harness
 from tests.support.servers import find, kubernetes, redis_sets
 from tests.support.servers.docker import SMALL_PLAN, docker_available, rabbitmq_container, redis_container
 from tests.support.servers.processes import NoServer
@@ -146,6 +148,36 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileSche
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("docker") and not docker_available():
         raise NoServer(f"{NO_DOCKER}: start one, so that the tests marked `docker` can run")
+
+
+# --- the harness ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def harness(request: pytest.FixtureRequest) -> Iterator[Harness]:
+    """A mesh in virtual time for an `async def` test.
+
+    To run a test on a real broker, parametrise this fixture indirectly with the name of a RabbitMQ fixture.
+    """
+    broker = getattr(request, "param", "embedded")
+    if broker == "embedded":
+        yield Harness()
+        return
+    cluster: Cluster = request.getfixturevalue(broker)
+    vhost = cluster.new_vhost()
+    yield Harness(cluster.url(vhost))
+    cluster.delete_vhost(vhost)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run an async test on the event loop of its harness."""
+    harness = pyfuncitem.funcargs.get("harness")
+    if not isinstance(harness, Harness) or not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+    harness.run(lambda: pyfuncitem.obj(**arguments))
+    return True
 
 
 # --- the servers ------------------------------------------------------------------------------------------------------------

@@ -84,7 +84,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreRig]
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a coroutine function in a loop of its own, and close its rigs in there."""
-    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+    if "harness" in pyfuncitem.funcargs or not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     names = inspect.signature(pyfuncitem.obj).parameters
     arguments = {name: pyfuncitem.funcargs[name] for name in names}

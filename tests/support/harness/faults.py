@@ -1,0 +1,230 @@
+"""The fault injector, and the proxies through which it acts on a sidecar's broker, registry, store and disk."""
+
+import asyncio
+import inspect
+import math
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+import pytest
+
+from meshq.adapters import sqlite
+from meshq.adapters.embedded.registry import EmbeddedRegistry
+from meshq.ports import Publication, Published, RegistryAway, StoreAway
+
+if TYPE_CHECKING:
+    from tests.support.harness.mesh import Harness
+    from tests.support.harness.pod import Pod
+
+Dependency = Literal["broker", "registry", "store", "statistics"]
+"""`statistics` is the broker's management API, which only the control plane uses."""
+
+
+@dataclass(eq=False)
+class Fault:
+    """An injected fault. It lasts until `end`, or until the end of its `with` block."""
+
+    kind: str
+    pod: "Pod | None"
+    """None: every pod, and the control plane."""
+    target: str | None = None
+    """The exchange, or the registry or store method, that is affected; None: all of them."""
+    value: Any = None
+    remaining: float = math.inf
+    hits: int = 0
+    """The number of operations affected so far."""
+    on_end: list[Callable[[], object]] = field(default_factory=list)
+
+    def end(self) -> None:
+        self.remaining = 0
+        while self.on_end:
+            self.on_end.pop(0)()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+
+class Faults:
+    """Injects faults into one pod or, without `pod`, into all. Application faults are methods of App and AppRequest."""
+
+    def __init__(self, harness: "Harness") -> None:
+        self._harness = harness
+        self._faults: list[Fault] = []
+
+    def outage(self, dependency: Dependency, pod: "Pod | None" = None, *, method: str | None = None) -> Fault:
+        """Make a dependency unavailable. `method` limits a registry or store outage to one of its operations.
+
+        A real RabbitMQ connection is cut, and reconnects by itself without waiting for the end of the fault.
+        """
+        fault = self._add(f"{dependency} outage", pod, method)
+        if dependency == "broker":
+            for each in [pod] if pod else self._harness.pods:
+                each.broker.disconnect(fault)
+        return fault
+
+    def latency(self, dependency: Literal["registry", "store"], seconds: float, pod: "Pod | None" = None) -> Fault:
+        """Delay every response of the registry or the store. The operation itself takes effect immediately."""
+        return self._add(f"{dependency} latency", pod, value=seconds)
+
+    def fail_publishes(
+        self, outcome: Published, pod: "Pod | None" = None, *, exchange: str | None = None, times: float = math.inf
+    ) -> Fault:
+        """Drop publishes that wait for a confirm, and report `outcome` for them."""
+        return self._add("publish", pod, exchange, value=outcome, remaining=times)
+
+    def hold_confirms(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> Fault:
+        """Let publishes reach the broker, but withhold their confirms until the fault ends."""
+        return self._add("confirm", pod, exchange)
+
+    def block_sends(self, pod: "Pod | None" = None) -> Fault:
+        """Apply backpressure to unconfirmed publishes: request-reply calls and their replies."""
+        return self._add("send", pod)
+
+    def stall_disk(self) -> Fault:
+        """Commit nothing to any spool until the fault ends."""
+        return self._add("disk", None)
+
+    def lose_registry_data(self) -> None:
+        """Empty the registry, like a Redis without persistence that restarts."""
+        registry = self._harness.registry
+        kept = ("_generation", "_changed", "_announced", "_announcements")
+        empty = vars(EmbeddedRegistry(self._harness.clock))
+        vars(registry).update({name: value for name, value in empty.items() if name not in kept})
+        registry.tick()
+
+    def hit(self, kind: str, pod: "Pod | None", target: str | None = None) -> Fault | None:
+        """Return the active fault that affects this operation, and count the hit."""
+        for fault in self._faults:
+            if fault.remaining and fault.kind == kind and fault.pod in (None, pod) and fault.target in (None, target):
+                fault.remaining -= 1
+                fault.hits += 1
+                return fault
+        return None
+
+    def _add(self, kind: str, pod: "Pod | None", target: str | None = None, **options: Any) -> Fault:
+        self._faults.append(Fault(kind, pod, target, **options))
+        return self._faults[-1]
+
+
+class ServerProxy:
+    """One process's connection to the registry or the store."""
+
+    def __init__(self, name: Literal["registry", "store"], server: Any, faults: Faults, pod: "Pod | None") -> None:
+        self.calls: list[str] = []
+        """The names of all operations so far, including failed ones."""
+        self._name = name
+        self._server = server
+        self._faults = faults
+        self._pod = pod
+
+    async def close(self) -> None:
+        """Other processes share the server, so the harness closes it."""
+
+    def __getattr__(self, method: str) -> Any:
+        operation = getattr(self._server, method)
+        if method == "open" or not inspect.iscoroutinefunction(operation):
+            return operation
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            self.calls.append(method)
+            self._check(method)
+            result = await operation(*args, **kwargs)
+            if latency := self._faults.hit(f"{self._name} latency", self._pod):
+                await asyncio.sleep(latency.value)
+            self._check(method)  # a blocking query may have started before the outage
+            return result
+
+        return call
+
+    def _check(self, method: str) -> None:
+        if self._faults.hit(f"{self._name} outage", self._pod, method):
+            raise (RegistryAway if self._name == "registry" else StoreAway)(f"injected {self._name} outage")
+
+
+class BrokerProxy:
+    """One sidecar's connection to the broker."""
+
+    def __init__(self, client: Any, faults: Faults, pod: "Pod") -> None:
+        self.published: list[Publication] = []
+        """Every message that the sidecar has sent to the broker."""
+        self._client = client
+        self._faults = faults
+        self._pod = pod
+        self._reconnecting: asyncio.Future[None] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    async def open(self) -> None:
+        if outage := self._faults.hit("broker outage", self._pod):
+            self.disconnect(outage)
+        else:
+            await self._client.open()
+
+    def disconnect(self, outage: Fault) -> None:
+        if hasattr(self._client, "cut"):
+            self._client.cut()
+        else:
+            self._client.drop("injected broker outage")
+            outage.on_end.append(self._reconnect)
+
+    def _reconnect(self) -> None:
+        if self._pod.running:
+            self._reconnecting = asyncio.ensure_future(self.open())
+
+    def send(self, publication: Publication) -> bool:
+        if blocked := self._faults.hit("send", self._pod):
+            if self._client.tell_state not in blocked.on_end:
+                blocked.on_end.append(self._client.tell_state)
+            return False
+        if sent := self._client.send(publication):
+            self.published.append(publication)
+        return sent
+
+    def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+        if failure := self._faults.hit("publish", self._pod, publication.exchange):
+            done(failure.value)
+            return
+
+        def confirm(outcome: Published) -> None:
+            if held := self._faults.hit("confirm", self._pod, publication.exchange):
+                held.on_end.append(lambda: done(outcome))
+            else:
+                done(outcome)
+
+        if self._client.state.publishing:
+            self.published.append(publication)
+        self._client.publish(publication, confirm)
+
+
+class Disk:
+    """Runs SQLite commits when the event loop is idle instead of in a thread, which virtual time cannot wait for."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, faults: Faults) -> None:
+        self._faults = faults
+        self._committers: list[sqlite.Committer[Any]] = []
+        patch.setattr(sqlite, "threading", SimpleNamespace(Thread=self._thread, Condition=threading.Condition))
+
+    def _thread(self, target: Any, **_: object) -> SimpleNamespace:
+        committer = target.__self__
+
+        def join() -> None:
+            self._committers.remove(committer)
+            target()  # commits what is left, and returns because the committer is closing
+
+        return SimpleNamespace(start=lambda: self._committers.append(committer), join=join)
+
+    def commit(self) -> bool:
+        """Commit all pending changes. Returns whether there were any."""
+        pending = [committer for committer in self._committers if committer._changes and not committer.failing]
+        if not pending or self._faults.hit("disk", None):
+            return False
+        for committer in pending:
+            committer._write(committer._next())
+        return True

@@ -1,0 +1,299 @@
+"""The mesh of one test: its pods, servers, control plane and event loop."""
+
+import asyncio
+import gc
+import inspect
+import logging
+import os
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import AsyncExitStack
+from typing import Any, NamedTuple, TypeVar
+
+import pytest
+
+import meshq_sidecar.app
+from meshq.adapters import choose
+from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.adapters.embedded.broker import EmbeddedHub
+from meshq.adapters.embedded.registry import EmbeddedRegistry
+from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.adapters.tls import SYSTEM
+from meshq.control import SERVICE as CONTROL_USER
+from meshq.control.app import Control, management, mesh_on
+from meshq.dns.resolv import read_resolv_conf
+from meshq.ports import Broker, Publication, Published, QueueStats
+from tests.support.harness import cli
+from tests.support.harness.cli import CliResult
+from tests.support.harness.faults import Disk, Faults, ServerProxy
+from tests.support.harness.http import App, Response, fetch
+from tests.support.harness.network import Network
+from tests.support.harness.pod import Pod
+from tests.support.virtual_time import VirtualLoop
+
+T = TypeVar("T")
+
+RESOLV_CONF = "search shop.svc.cluster.local svc.cluster.local cluster.local\n"
+"""That of a pod in the namespace `shop`, without upstream resolvers."""
+VIRTUAL_WAIT, REAL_WAIT = 600.0, 60.0
+"""Seconds after which waiting for one event fails the test."""
+VIRTUAL_TEST, REAL_TEST = 2 * 24 * 3600.0, 240.0
+"""The same for the whole test."""
+
+
+class QueueDepth(NamedTuple):
+    ready: int
+    in_flight: int
+
+
+class Harness:
+    """A mesh for one test. Use the fixture `harness` in an `async def` test.
+
+    Time passes whenever the test waits: `asyncio.sleep(300)` returns at once, after five minutes of mesh time. An
+    exception that a sidecar logs, or that reaches the event loop, fails the test.
+
+    Args:
+        broker_url: A real RabbitMQ to use instead of the embedded broker. Time is then real too.
+    """
+
+    def __init__(self, broker_url: str | None = None) -> None:
+        self.virtual = broker_url is None
+        self.clock = ManualClock() if self.virtual else SystemClock()
+        self.pods: list[Pod] = []
+        self.faults = Faults(self)
+        self.logs: list[logging.LogRecord] = []
+        """What meshq has logged at level INFO and above."""
+        self.exceptions: list[BaseException] = []
+        """Unhandled exceptions. A test that expects one removes it."""
+        self.broker_limits: dict[str, int] = {}
+        """Limits of the embedded broker, such as `max_messages` or `max_message`. Set them before the first pod."""
+        self.control_options: dict[str, Any] = {}
+        """Keyword arguments of `Control`, such as `access` or `tokens`. Set them before the first control request."""
+        self.sdk_cleanup = AsyncExitStack()
+        self._cleanup = AsyncExitStack()
+        self._broker_url = broker_url
+        self._wait = VIRTUAL_WAIT if self.virtual else REAL_WAIT
+        self._started = Counter[str]()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._hub: EmbeddedHub | None = None
+        self._clients: dict[str, Broker] = {}
+        self._control_port: int | None = None
+
+    # --- pods ---------------------------------------------------------------------------------------------------------
+
+    async def start(self, service: str, version: str = "1.0.0", *, user: str = "", **settings: str) -> Pod:
+        """Start a pod with an application, and return when it is ready and every sidecar knows that.
+
+        Args:
+            user: The sidecar's broker user. By default it is the service's name, so the broker authenticates it.
+            settings: Environment variables of the sidecar: `MESHQ_RETRY="3:1s,5s"`.
+
+        Raises:
+            BadSettings: A setting is invalid.
+        """
+        pod = self.create(service, version, user=user, **settings)
+        await pod.app.start()
+        return await self._start(pod)
+
+    async def start_client(self, service: str, version: str = "1.0.0", *, user: str = "", **settings: str) -> Pod:
+        """Like `start`, without `MESHQ_APP_PORT`: the pod only calls out, or serves with the SDK."""
+        return await self._start(self.create(service, version, user=user, app=False, **settings))
+
+    def create(self, service: str, version: str = "1.0.0", *, user: str = "", app: bool = True, **settings: str) -> Pod:
+        """Create a pod without starting it, for tests of startup: call `pod.start()` and `pod.app.start()`."""
+        self._started[service] += 1
+        application = App(self.network, self._wait) if app else None
+        environment = {
+            "MESHQ_SERVICE": service,
+            "MESHQ_SERVICE_VERSION": version,
+            "MESHQ_INSTANCE": f"{service}-{self._started[service]}",
+            "MESHQ_BROKER_URL": self._broker_url or "embedded:",
+            "MESHQ_REGISTRY_URL": "embedded:",
+            **{f"MESHQ_{name}": str(self.network.new_port()) for name in ("PORT", "ADMIN_PORT", "DNS_PORT")},
+            **({"MESHQ_APP_PORT": str(application.port)} if application else {}),
+            **settings,
+        }
+        self.pods.append(Pod(self, environment, user or service, application))
+        return self.pods[-1]
+
+    async def _start(self, pod: Pod) -> Pod:
+        await pod.start()
+        await self.until(pod.is_ready)
+        await self.sync()
+        return pod
+
+    # --- time ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def now(self) -> float:
+        """The event loop's time, in seconds."""
+        return self.clock.monotonic()
+
+    @property
+    def now_ms(self) -> int:
+        """Mesh time, in Unix milliseconds, as in `Meshq-Deadline`."""
+        return self.clock.mesh_ms()
+
+    async def settle(self) -> None:
+        """Return when everything that is due now has happened. On a real broker, use `until` instead."""
+        await asyncio.sleep(1e-6)
+
+    async def until(self, condition: Callable[[], T | Awaitable[T]]) -> T:
+        """Let time pass until `condition`, which may be async, returns a true value, and return that value."""
+        deadline, began = self.now + self._wait, self.now
+        while True:
+            await self.settle()
+            value = condition()
+            if result := await value if inspect.isawaitable(value) else value:
+                return result  # type: ignore[return-value]
+            assert self.now < deadline, f"the condition was still false after {self._wait:g} s"
+            await asyncio.sleep(max(0.01, (self.now - began) / 20))
+
+    async def sync(self) -> None:
+        """Return when every sidecar that can reach the registry has its latest snapshot."""
+
+        async def is_synced() -> bool:
+            revision = (await self.registry.snapshot()).revision
+            connected = (pod for pod in self.pods if pod.running and not self.faults.hit("registry outage", pod))
+            return all(pod.revision == revision for pod in connected)
+
+        await self.until(is_synced)
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+        """Run `work` in the background. It is cancelled at the end of the test."""
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        return task
+
+    # --- the control plane --------------------------------------------------------------------------------------------
+
+    async def control_port(self) -> int:
+        """Return the port of the control API, which starts when it is first used."""
+        if self._control_port is None:
+            registry: Any = ServerProxy("registry", self.registry, self.faults, None)
+            mesh = mesh_on(self.connect_broker(CONTROL_USER), registry, self.list_queues, self.clock)
+            control = Control(mesh, dict, **self.control_options)
+            self._cleanup.push_async_callback(control.close)
+            self._control_port = await control.start(0)
+        return self._control_port
+
+    async def control(self, operation: str, *, headers: Mapping[str, str] = {}, **options: Any) -> Response:
+        """Send a request to the control API, with the CSRF protection header."""
+        return await fetch(await self.control_port(), operation, headers={"Meshq-Api": "1", **headers}, **options)
+
+    async def cli(self, *arguments: str, stdin: str = "", **environment: str) -> CliResult:
+        """Run `meshq` with these arguments against this mesh."""
+        url = f"http://127.0.0.1:{await self.control_port()}"
+        return await cli.run(arguments, stdin, {"MESHQ_CONTROL_URL": url, **environment})
+
+    async def set_route(self, service: str, **policy: Any) -> None:
+        """Replace the service's route policy, such as `allow=["checkout"]`, and wait until every sidecar has it."""
+        response = await self.control(f"PUT /v1/routes/{service}", json={"service": service, **policy})
+        assert response.status in (200, 201), response
+        await self.sync()
+
+    async def dead_letters(self, topic: str) -> list[dict[str, Any]]:
+        """Return the dead letters of a topic such as `orders.v1`, as the control API shows them, oldest first."""
+        await self.settle()
+        response = await self.control(f"GET /v1/dead/{topic}?full=true")
+        assert response.status == 200, response
+        return list(response.json())
+
+    # --- the broker ---------------------------------------------------------------------------------------------------
+
+    @property
+    def hub(self) -> EmbeddedHub:
+        """The embedded broker."""
+        if self._hub is None:
+            self._hub = EmbeddedHub(None, self.clock, **self.broker_limits)
+        return self._hub
+
+    def connect_broker(self, user: str) -> Broker:
+        if self._broker_url is None:
+            return self.hub.connect(user)
+        return choose.broker(self._broker_url, f"harness {user}", user, self.clock, SYSTEM)
+
+    async def broker_client(self, user: str = "operator") -> Broker:
+        """Return an open broker connection without a sidecar: an external AMQP client, or an attacker."""
+        if user not in self._clients:
+            client = self._clients[user] = self.connect_broker(user)
+            self._cleanup.push_async_callback(client.close)
+            await client.open()
+        return self._clients[user]
+
+    async def publish_raw(self, publication: Publication, user: str) -> None:
+        """Publish a message that no sidecar would send, and assert that the broker confirms it."""
+        outcome: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
+        (await self.broker_client(user)).publish(publication, outcome.set_result)
+        assert await outcome is Published.CONFIRMED
+
+    async def depth(self, queue: str) -> QueueDepth:
+        """Return the message counts of a queue such as `meshq.orders.v1.work`, after pending acknowledgements."""
+        await asyncio.sleep(0.05)  # acknowledgements are batched for up to 20 ms
+        (stats,) = await (await self.broker_client()).stats([queue])
+        return QueueDepth(stats.ready or 0, stats.in_flight or 0)
+
+    async def list_queues(self) -> list[QueueStats]:
+        """Return the statistics of all queues, as the broker's management API does."""
+        if self.faults.hit("statistics outage", None):
+            raise OSError("injected statistics outage")
+        if self._broker_url is None:
+            return self.hub.stats(self.hub.queue_names)
+        return list(await management(self._broker_url, "", self.clock)())
+
+    # --- running a test -----------------------------------------------------------------------------------------------
+
+    def run(self, test: Callable[[], Awaitable[T]]) -> T:
+        """Run `test` on a new event loop, then stop everything."""
+        with pytest.MonkeyPatch.context() as patch:
+            make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.SelectorEventLoop
+            if isinstance(clock := self.clock, ManualClock):
+                disk = Disk(patch, self.faults)
+                make_loop = lambda: VirtualLoop(clock, disk.commit)
+                random.seed(0)
+                patch.setattr(os, "urandom", random.Random(0).randbytes)
+            patch.setattr(meshq_sidecar.app, "system_resolv_conf", lambda: read_resolv_conf(RESOLV_CONF))
+            recorder = logging.Handler()
+            recorder.emit = self._record  # type: ignore[method-assign]
+            for name in ("meshq", "meshq_sidecar"):
+                logger = logging.getLogger(name)
+                patch.setattr(logger, "handlers", [recorder])
+                self._cleanup.callback(logger.setLevel, logger.level)
+                logger.setLevel(logging.INFO)
+            with asyncio.Runner(loop_factory=make_loop) as runner:
+                result = runner.run(self._run(test, patch))
+        gc.collect(0)  # reports tasks whose exception was never retrieved
+        if self.exceptions:
+            raise BaseExceptionGroup("unhandled exceptions in the mesh", self.exceptions)
+        return result
+
+    async def _run(self, test: Callable[[], Awaitable[T]], patch: pytest.MonkeyPatch) -> T:
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: self.exceptions.append(context.get("exception") or RuntimeError(context["message"]))
+        )
+        self.network = Network(patch, isolated=self.virtual)
+        self.registry = EmbeddedRegistry(self.clock, chance=random.Random(0))
+        self.store = EmbeddedStore(self.clock)
+        try:
+            async with asyncio.timeout(VIRTUAL_TEST if self.virtual else REAL_TEST):
+                return await test()
+        finally:
+            await self._close()
+
+    async def _close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.sdk_cleanup.aclose()
+        await asyncio.gather(*(pod.stop() for pod in self.pods))
+        await self._cleanup.aclose()
+        if self._hub is not None:
+            await self._hub.close()
+        self.network.close()
+        await self.settle()
+
+    def _record(self, record: logging.LogRecord) -> None:
+        self.logs.append(record)
+        if record.exc_info and record.exc_info[1] and record.levelno >= logging.ERROR:
+            self.exceptions.append(record.exc_info[1])
