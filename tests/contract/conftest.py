@@ -1,7 +1,7 @@
-"""The contract suites: every behaviour that meshq.ports promises, over each adapter that promises it.
+"""Fixtures of the contract suites, which test every behaviour of meshq.ports on each adapter that implements it.
 
-A test here is a coroutine function. It gets a rig, which makes clients of one broker or registry and can do to them what
-only the outside can; whatever the rig made is closed when the test ends, in the loop of the test.
+A test is a coroutine function. It gets a backend, which creates clients of one broker, registry or store. The clients
+are closed in the test's event loop when the test ends.
 """
 
 import asyncio
@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.contract.broker.backends import BrokerRig, EmbeddedRig, RabbitRig
-from tests.contract.registry.backends import EmbeddedRegistryRig, RegistryRig
-from tests.contract.registry.redis_backends import RegistryOn, StoreOn, redis_rig
-from tests.contract.store.backends import EmbeddedStoreRig, StoreRig
+from tests.contract.broker.backends import BrokerBackend, EmbeddedBackend, RabbitBackend
+from tests.contract.registry.backends import EmbeddedRegistryBackend, RegistryBackend
+from tests.contract.registry.redis_backends import RegistryOn, StoreOn, redis_backend
+from tests.contract.store.backends import EmbeddedStoreBackend, StoreBackend
 from tests.support.servers.find import LONG
 from tests.support.servers.rabbitmq import Cluster
 
@@ -34,56 +34,54 @@ REDISES = (
     pytest.param("redis sentinel", marks=[pytest.mark.redis, pytest.mark.long]),
 )
 REGISTRIES = ("embedded", *REDISES)
-STORES = (
-    "embedded",
-    "embedded on disk",
-    *REDISES,
-)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "rig" in metafunc.fixturenames and "rig" not in metafunc.module.__dict__:
+    embedded = ["embedded", "embedded on disk"] if metafunc.definition.get_closest_marker("on_disk") else ["embedded"]
+    if "stores" in metafunc.fixturenames:
+        metafunc.parametrize("stores", [*embedded, *REDISES], indirect=True)
+    if "backend" in metafunc.fixturenames and "backend" not in metafunc.module.__dict__:
         each_time = not LONG and metafunc.module.__name__.rpartition(".")[2] in ON_RABBITMQ
         rabbitmq = pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq] + ([] if each_time else [pytest.mark.long]))
         versions = ("rabbitmq4", "rabbitmq3") if metafunc.module.__name__.endswith(".test_broker") else ("rabbitmq4",)
         containers = [pytest.param(name, marks=pytest.mark.docker) for name in versions]
-        metafunc.parametrize("rig", ["embedded", "embedded on disk", rabbitmq, *containers], indirect=True)
+        metafunc.parametrize("backend", [*embedded, rabbitmq, *containers], indirect=True)
 
 
 @pytest.fixture
-def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerRig]:
+def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBackend]:
     if request.param.startswith("embedded"):
-        yield EmbeddedRig(tmp_path / "broker.db" if request.param == "embedded on disk" else None)
+        yield EmbeddedBackend(tmp_path / "broker.db" if request.param == "embedded on disk" else None)
         return
     cluster: Cluster = request.getfixturevalue(request.param)
     vhost = cluster.new_vhost()
-    yield RabbitRig(cluster.url(vhost))
+    yield RabbitBackend(cluster.url(vhost))
     cluster.delete_vhost(vhost)
 
 
 @pytest.fixture(params=REGISTRIES)
-def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryRig]:
+def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryBackend]:
     for module in ("scripts", "registry"):  # these tests ask what Redis answers, not how soon
         monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_SECONDS", 60.0)
     if request.param == "embedded":
-        yield EmbeddedRegistryRig()
+        yield EmbeddedRegistryBackend()
         return
-    with redis_rig(request, request.param, RegistryOn) as rig:
-        yield rig
+    with redis_backend(request, request.param, RegistryOn) as backend:
+        yield backend
 
 
-@pytest.fixture(params=STORES)
-def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreRig]:
+@pytest.fixture
+def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreBackend]:
     if request.param.startswith("embedded"):
-        yield EmbeddedStoreRig(tmp_path / "store.db" if request.param == "embedded on disk" else None)
+        yield EmbeddedStoreBackend(tmp_path / "store.db" if request.param == "embedded on disk" else None)
         return
-    with redis_rig(request, request.param, StoreOn) as rig:
-        yield rig
+    with redis_backend(request, request.param, StoreOn) as backend:
+        yield backend
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a coroutine function in a loop of its own, and close its rigs in there."""
+    """Run a coroutine function in a loop of its own, and close its backends in there."""
     if "harness" in pyfuncitem.funcargs or not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     names = inspect.signature(pyfuncitem.obj).parameters
@@ -98,5 +96,5 @@ async def _run(test: Any, arguments: dict[str, Any]) -> None:
             await test(**arguments)
     finally:
         for value in arguments.values():
-            if isinstance(value, BrokerRig | RegistryRig | StoreRig):
+            if isinstance(value, BrokerBackend | RegistryBackend | StoreBackend):
                 await value.close()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshq import Context, Mesh, Problem, Service, SyncMesh
-from tests.contract.sdk.sdk_rig import WAYS
+from tests.contract.sdk.sidecars import WAYS
 from tests.support.processes import pods
 from tests.support.servers.processes import free_port
 

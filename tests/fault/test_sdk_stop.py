@@ -12,7 +12,7 @@ import pytest
 
 from meshq import Mesh
 from meshq.core.pace import FIRST
-from tests.contract.sdk.sdk_rig import WAYS
+from tests.contract.sdk.sidecars import WAYS
 from tests.fault.checker import check
 from tests.support.processes import pods
 from tests.support.servers.processes import ServerProcess, free_port, wait_for

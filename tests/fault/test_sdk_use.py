@@ -20,7 +20,7 @@ import pytest
 
 from meshq import Mesh, Problem, SyncMesh
 from meshq.sdk.transport.http import MOST
-from tests.contract.sdk.sdk_rig import WAYS, World, embedded, world
+from tests.contract.sdk.sidecars import WAYS, SidecarPair, embedded, sidecar_pair
 from tests.support import ROOT
 from tests.support.processes.pods import ask, environment
 from tests.support.servers.processes import wait_for
@@ -29,22 +29,22 @@ SECONDS = 60
 
 
 @pytest.fixture(scope="module", params=WAYS)
-def over(request: pytest.FixtureRequest) -> Iterator[World]:
-    with world(request.param, embedded) as found:
+def over(request: pytest.FixtureRequest) -> Iterator[SidecarPair]:
+    with sidecar_pair(request.param, embedded) as found:
         yield found
 
 
-def url_of(over: World) -> str:
+def url_of(over: SidecarPair) -> str:
     return over.urls["checkout"]
 
 
-def links(over: World) -> int:
+def links(over: SidecarPair) -> int:
     """That are open at the sidecar of who calls."""
     said: dict[str, Any] = json.loads(ask(int(url_of(over).rpartition(":")[2]), "/v1/self").body)
     return int(said["links"])
 
 
-def no_links(over: World) -> None:
+def no_links(over: SidecarPair) -> None:
     wait_for(lambda: links(over) == 0, SECONDS, "the end of all links", poll=0.01)
 
 
@@ -55,7 +55,7 @@ async def item(mesh: Mesh, number: int) -> None:
 # --- threads and loops --------------------------------------------------------------------------------------------------------
 
 
-def test_eight_threads_and_one_blocking_mesh(over: World) -> None:
+def test_eight_threads_and_one_blocking_mesh(over: SidecarPair) -> None:
     with SyncMesh(url_of(over), link=over.way == "link") as mesh:
 
         def calls(thread: int) -> list[int]:
@@ -68,7 +68,7 @@ def test_eight_threads_and_one_blocking_mesh(over: World) -> None:
     no_links(over)
 
 
-def test_a_blocking_mesh_that_is_closed_lets_go_of_everybody(over: World) -> None:
+def test_a_blocking_mesh_that_is_closed_lets_go_of_everybody(over: SidecarPair) -> None:
     run = uuid4().hex
     mesh = SyncMesh(url_of(over), link=over.way == "link")
     with ThreadPoolExecutor(4) as pool:
@@ -85,7 +85,7 @@ def test_a_blocking_mesh_that_is_closed_lets_go_of_everybody(over: World) -> Non
     no_links(over)
 
 
-def test_a_blocking_mesh_in_a_context_variable_ends_with_it(over: World) -> None:
+def test_a_blocking_mesh_in_a_context_variable_ends_with_it(over: SidecarPair) -> None:
     """A SyncMesh in `flask.g` is in the context of its request, and nobody closes it."""
     kept: ContextVar[SyncMesh] = ContextVar("kept")
 
@@ -109,7 +109,7 @@ def test_a_blocking_mesh_in_a_context_variable_ends_with_it(over: World) -> None
     no_links(over)
 
 
-def test_ctrl_c_in_a_blocking_call(over: World) -> None:
+def test_ctrl_c_in_a_blocking_call(over: SidecarPair) -> None:
     run = uuid4().hex
     with SyncMesh(url_of(over), link=over.way == "link") as mesh:
         mesh.ready()
@@ -129,7 +129,7 @@ def test_ctrl_c_in_a_blocking_call(over: World) -> None:
         assert next(changes).name == "orders"
 
 
-def test_one_mesh_on_two_loops_at_once(over: World) -> None:
+def test_one_mesh_on_two_loops_at_once(over: SidecarPair) -> None:
     mesh = Mesh(url_of(over), link=over.way == "link")
     both = threading.Barrier(2)
 
@@ -144,7 +144,7 @@ def test_one_mesh_on_two_loops_at_once(over: World) -> None:
     no_links(over)
 
 
-def test_one_mesh_in_one_asyncio_run_after_the_other(over: World) -> None:
+def test_one_mesh_in_one_asyncio_run_after_the_other(over: SidecarPair) -> None:
     """Without close: what is open ends with the loop, so nothing warns (here warnings are errors) and no link stays."""
     mesh = Mesh(url_of(over), link=over.way == "link")
     for number in range(3):
@@ -157,7 +157,9 @@ def test_one_mesh_in_one_asyncio_run_after_the_other(over: World) -> None:
 
 
 @pytest.mark.parametrize("scene", ["blocking", "async", "held"])
-def test_a_forked_worker_has_connections_of_its_own(over: World, scene: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_forked_worker_has_connections_of_its_own(
+    over: SidecarPair, scene: str, caplog: pytest.LogCaptureFixture
+) -> None:
     run = uuid4().hex
     command = [sys.executable, "-W", "error", "-m", "tests.fault.sdk_fork", scene, url_of(over), over.way, run]
     process = subprocess.Popen(
@@ -235,7 +237,7 @@ async def _open_and_close(mesh: Mesh, run: str) -> None:
 
 @pytest.mark.parametrize("is_open", [False, True], ids=["from nothing", "when open"])
 @pytest.mark.parametrize("work", [_call, _result, _publish, _look, _open_and_close])
-def test_cancelled_at_every_await(over: World, work: Work, is_open: bool) -> None:
+def test_cancelled_at_every_await(over: SidecarPair, work: Work, is_open: bool) -> None:
     async def scene() -> int:
         """How often it was cancelled."""
         times = 0

@@ -18,7 +18,7 @@ SECONDS = 60
 """The longest wait for something that must happen; over a healthy broker it takes milliseconds."""
 
 
-class BrokerRig(ABC):
+class BrokerBackend(ABC):
     """One broker, empty at the start of the test."""
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class BrokerRig(ABC):
         return client
 
     def client(self) -> Broker:
-        """A client that is not open yet; closed with the rig."""
+        """A client that is not open yet; closed with the backend."""
         client = self.new()
         self._clients.append(client)
         return client
@@ -47,7 +47,7 @@ class BrokerRig(ABC):
         """Break the client's connection, as a network does. It comes back by itself, at once or later."""
 
 
-class EmbeddedRig(BrokerRig):
+class EmbeddedBackend(BrokerBackend):
     def __init__(self, path: Path | None) -> None:
         super().__init__()
         self._path = path
@@ -69,7 +69,7 @@ class EmbeddedRig(BrokerRig):
             await self._hub.close()
 
 
-class RabbitRig(BrokerRig):
+class RabbitBackend(BrokerBackend):
     def __init__(self, url: str) -> None:
         super().__init__()
         self._url = url

@@ -3,10 +3,12 @@
 import os
 from functools import partial
 
+import pytest
+
 from meshq.core.message import CONTENT_TYPE
 from meshq.core.topology import REPLIES, Binding, ExchangeSpec, Topology
 from meshq.ports import BrokerState, Delivery, Publication, Published
-from tests.contract.broker.backends import BrokerRig, Recorder, Replies, eventually, message, published, queue
+from tests.contract.broker.backends import BrokerBackend, Recorder, Replies, eventually, message, published, queue
 
 ORDERS, BILLING = "meshq.orders.v1.work", "meshq.billing.v1.work"
 
@@ -22,8 +24,8 @@ def numbered(name: str, numbers: range) -> list[Publication]:
 # --- one message ----------------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_sent_arrives_with_its_properties(rig: BrokerRig) -> None:
-    sender, receiver = await rig.connect(), await rig.connect()
+async def test_what_is_sent_arrives_with_its_properties(backend: BrokerBackend) -> None:
+    sender, receiver = await backend.connect(), await backend.connect()
     await receiver.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     receiver.subscribe(ORDERS, 10, inbox)
@@ -38,8 +40,9 @@ async def test_what_is_sent_arrives_with_its_properties(rig: BrokerRig) -> None:
     delivery.ack()
 
 
-async def test_any_bytes_of_any_size_arrive_unchanged(rig: BrokerRig) -> None:
-    client = await rig.connect()
+@pytest.mark.on_disk
+async def test_any_bytes_of_any_size_arrive_unchanged(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 10, inbox)
@@ -49,8 +52,9 @@ async def test_any_bytes_of_any_size_arrive_unchanged(rig: BrokerRig) -> None:
     assert bodies(await inbox.count(len(sent))) == sent
 
 
-async def test_a_thousand_confirmed_messages_are_drained_in_order(rig: BrokerRig) -> None:
-    client = await rig.connect()
+@pytest.mark.on_disk
+async def test_a_thousand_confirmed_messages_are_drained_in_order(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     messages = numbered(ORDERS, range(1000))
     assert await published(client, *messages) == [Published.CONFIRMED] * 1000
@@ -64,8 +68,8 @@ async def test_a_thousand_confirmed_messages_are_drained_in_order(rig: BrokerRig
     assert bodies(await inbox.count(1000)) == [m.body for m in messages]
 
 
-async def test_sent_messages_keep_their_order(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_sent_messages_keep_their_order(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 500, inbox)
@@ -77,15 +81,15 @@ async def test_sent_messages_keep_their_order(rig: BrokerRig) -> None:
 # --- nobody takes it ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_publication_that_no_queue_takes_is_unroutable(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_a_publication_that_no_queue_takes_is_unroutable(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     fates = await published(client, message("nowhere"), message(ORDERS), message("nowhere", ident="m2"))
     assert fates == [Published.UNROUTABLE, Published.CONFIRMED, Published.UNROUTABLE]
 
 
-async def test_a_sent_message_that_no_queue_takes_comes_back_by_its_id(rig: BrokerRig) -> None:
-    client = rig.client()
+async def test_a_sent_message_that_no_queue_takes_comes_back_by_its_id(backend: BrokerBackend) -> None:
+    client = backend.client()
     replies = Replies()
     client.open_replies("orders", "a", replies)
     await client.open()
@@ -97,8 +101,8 @@ async def test_a_sent_message_that_no_queue_takes_comes_back_by_its_id(rig: Brok
 # --- consumers ------------------------------------------------------------------------------------------------------------
 
 
-async def test_consumers_compete_for_the_messages_of_one_queue(rig: BrokerRig) -> None:
-    sender, left, right = await rig.connect(), await rig.connect(), await rig.connect()
+async def test_consumers_compete_for_the_messages_of_one_queue(backend: BrokerBackend) -> None:
+    sender, left, right = await backend.connect(), await backend.connect(), await backend.connect()
     await sender.declare(queue(ORDERS))
     taken: dict[str, list[bytes]] = {"left": [], "right": []}
     together = Recorder[bytes]()
@@ -125,8 +129,8 @@ async def test_consumers_compete_for_the_messages_of_one_queue(rig: BrokerRig) -
     assert {name: len(bodies) for name, bodies in taken.items()} == {"left": 10, "right": 10}
 
 
-async def test_no_more_than_prefetch_are_unsettled(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_no_more_than_prefetch_are_unsettled(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS) + queue(BILLING))
     inbox, marks = Recorder[Delivery](), Recorder[Delivery]()
     client.subscribe(ORDERS, 3, inbox)
@@ -145,8 +149,8 @@ async def test_no_more_than_prefetch_are_unsettled(rig: BrokerRig) -> None:
     assert bodies(inbox.seen) == [b"%d" % n for n in range(7)]
 
 
-async def test_one_acknowledgement_among_many_unsettled_makes_room(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_one_acknowledgement_among_many_unsettled_makes_room(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 200, inbox)
@@ -155,8 +159,8 @@ async def test_one_acknowledgement_among_many_unsettled_makes_room(rig: BrokerRi
     assert (await inbox.count(201))[-1].body == b"200"
 
 
-async def test_settling_twice_is_settling_once(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_settling_twice_is_settling_once(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 1, inbox)
@@ -174,8 +178,8 @@ async def test_settling_twice_is_settling_once(rig: BrokerRig) -> None:
     assert bodies(await inbox.count(4)) == [b"0", b"1", b"1", b"2"]
 
 
-async def test_what_a_closed_client_held_is_at_the_front_again_in_order(rig: BrokerRig) -> None:
-    sender, first, second = await rig.connect(), await rig.connect(), await rig.connect()
+async def test_what_a_closed_client_held_is_at_the_front_again_in_order(backend: BrokerBackend) -> None:
+    sender, first, second = await backend.connect(), await backend.connect(), await backend.connect()
     await sender.declare(queue(ORDERS))
     await published(sender, *numbered(ORDERS, range(6)))
     lost, inbox = Recorder[Delivery](), Recorder[Delivery]()
@@ -190,14 +194,14 @@ async def test_what_a_closed_client_held_is_at_the_front_again_in_order(rig: Bro
     assert [delivery.redelivered for delivery in found] == [True, True, True, True, False]
 
 
-async def test_a_delivery_of_a_lost_connection_settles_nothing(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_a_delivery_of_a_lost_connection_settles_nothing(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 10, inbox)
     await published(client, message(ORDERS))
     (before,) = await inbox.count(1)
-    await rig.cut(client)
+    await backend.cut(client)
     (_, after) = await inbox.count(2)
     assert not before.live
     before.ack()
@@ -209,8 +213,8 @@ async def test_a_delivery_of_a_lost_connection_settles_nothing(rig: BrokerRig) -
     assert (await inbox.count(3))[2].redelivered, "the stale ack had taken it away"
 
 
-async def test_a_cancelled_subscription_gets_nothing_more(rig: BrokerRig) -> None:
-    client, other = await rig.connect(), await rig.connect()
+async def test_a_cancelled_subscription_gets_nothing_more(backend: BrokerBackend) -> None:
+    client, other = await backend.connect(), await backend.connect()
     await client.declare(queue(ORDERS))
     inbox, elsewhere = Recorder[Delivery](), Recorder[Delivery]()
     subscription = client.subscribe(ORDERS, 10, inbox)
@@ -231,8 +235,8 @@ async def test_a_cancelled_subscription_gets_nothing_more(rig: BrokerRig) -> Non
     assert bodies(inbox.seen) == [b"before"]
 
 
-async def test_a_subscription_waits_for_its_queue(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_a_subscription_waits_for_its_queue(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 10, inbox)
     await client.declare(queue(ORDERS))
@@ -244,8 +248,8 @@ async def test_a_subscription_waits_for_its_queue(rig: BrokerRig) -> None:
     assert (await inbox.count(1))[0].body == b"hello"
 
 
-async def test_what_is_wanted_before_open_is_there_after_it(rig: BrokerRig) -> None:
-    client = rig.client()
+async def test_what_is_wanted_before_open_is_there_after_it(backend: BrokerBackend) -> None:
+    client = backend.client()
     inbox, replies = Recorder[Delivery](), Replies()
     await client.declare(queue(ORDERS))
     client.subscribe(ORDERS, 10, inbox)
@@ -264,8 +268,8 @@ async def test_what_is_wanted_before_open_is_there_after_it(rig: BrokerRig) -> N
 # --- time -----------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_message_over_its_time_vanishes_at_the_head(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_a_message_over_its_time_vanishes_at_the_head(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     short, long = (
         message(ORDERS, b"short", "m1", expiration_ms=50),
@@ -282,8 +286,8 @@ async def test_a_message_over_its_time_vanishes_at_the_head(rig: BrokerRig) -> N
     assert bodies(await inbox.count(1)) == [b"long"]
 
 
-async def test_a_message_that_waited_too_long_behind_another_is_not_delivered(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_a_message_that_waited_too_long_behind_another_is_not_delivered(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 1, inbox)
@@ -302,8 +306,8 @@ async def test_a_message_that_waited_too_long_behind_another_is_not_delivered(ri
 # --- replies --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_reply_finds_who_asked(rig: BrokerRig) -> None:
-    asker, answerer = await rig.connect(), await rig.connect()
+async def test_a_reply_finds_who_asked(backend: BrokerBackend) -> None:
+    asker, answerer = await backend.connect(), await backend.connect()
     replies = Replies()
     asker.open_replies("orders", "a", replies)
     await eventually(lambda: _has_replies(asker))
@@ -320,8 +324,8 @@ async def test_a_reply_finds_who_asked(rig: BrokerRig) -> None:
     delivery.ack()  # needs none, and takes none amiss
 
 
-async def test_many_replies_arrive_without_being_settled(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_many_replies_arrive_without_being_settled(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     replies = Replies()
     client.open_replies("orders", "a", replies)
     await eventually(lambda: _has_replies(client))
@@ -330,13 +334,13 @@ async def test_many_replies_arrive_without_being_settled(rig: BrokerRig) -> None
     assert [ident for ident, _ in await replies.answers.count(600)] == [f"q{n}" for n in range(600)]
 
 
-async def test_the_reply_queue_goes_with_its_connection(rig: BrokerRig) -> None:
-    asker, answerer = await rig.connect(), await rig.connect()
+async def test_the_reply_queue_goes_with_its_connection(backend: BrokerBackend) -> None:
+    asker, answerer = await backend.connect(), await backend.connect()
     replies = Replies()
     asker.open_replies("orders", "a", replies)
     await eventually(lambda: _has_replies(asker))
     old = asker.reply_to
-    await rig.cut(asker)
+    await backend.cut(asker)
     await replies.losses.count(1)
     await replies.sends_lost.count(1)
     await eventually(lambda: _has_replies(asker))
@@ -356,8 +360,8 @@ async def _has_replies(client: object) -> bool:
 # --- the connection -------------------------------------------------------------------------------------------------------
 
 
-async def test_the_state_says_how_it_is(rig: BrokerRig) -> None:
-    client = rig.client()
+async def test_the_state_says_how_it_is(backend: BrokerBackend) -> None:
+    client = backend.client()
     states = Recorder[BrokerState]()
     client.on_state(states)
     assert not client.state.publishing
@@ -365,7 +369,7 @@ async def test_the_state_says_how_it_is(rig: BrokerRig) -> None:
     await client.open()
     await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
     assert client.state == BrokerState(True, True, "")
-    await rig.cut(client)
+    await backend.cut(client)
     await states.until(lambda seen: any(not s.publishing and not s.consuming and s.fault for s in seen))
     await states.until(lambda seen: seen[-1] == BrokerState(True, True, ""))
     await client.close()
@@ -373,8 +377,8 @@ async def test_the_state_says_how_it_is(rig: BrokerRig) -> None:
     assert not client.state.consuming
 
 
-async def test_whoever_finds_no_room_is_told_when_there_is_some(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_whoever_finds_no_room_is_told_when_there_is_some(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     client.subscribe(ORDERS, 10, lambda delivery: delivery.ack())
     large = message(ORDERS, bytes(500_000))
@@ -388,8 +392,8 @@ async def test_whoever_finds_no_room_is_told_when_there_is_some(rig: BrokerRig) 
     assert client.send(large)
 
 
-async def test_what_is_too_large_is_not_sent_and_takes_nothing_along(rig: BrokerRig) -> None:
-    client, replies = rig.client(), Replies()
+async def test_what_is_too_large_is_not_sent_and_takes_nothing_along(backend: BrokerBackend) -> None:
+    client, replies = backend.client(), Replies()
     client.open_replies("orders", "i-1", replies)
     await client.open()
     await client.declare(queue(ORDERS))
@@ -412,8 +416,8 @@ async def test_what_is_too_large_is_not_sent_and_takes_nothing_along(rig: Broker
     assert replies.sends_lost.seen == []
 
 
-async def test_without_a_connection_nothing_is_taken(rig: BrokerRig) -> None:
-    client = rig.client()
+async def test_without_a_connection_nothing_is_taken(backend: BrokerBackend) -> None:
+    client = backend.client()
     assert not client.send(message(ORDERS))
     assert await published(client, message(ORDERS)) == [Published.AWAY]
     await client.open()
@@ -425,8 +429,8 @@ async def test_without_a_connection_nothing_is_taken(rig: BrokerRig) -> None:
     assert await client.stats([ORDERS]) == []
 
 
-async def test_closing_flushes_what_was_published(rig: BrokerRig) -> None:
-    sender, receiver = await rig.connect(), await rig.connect()
+async def test_closing_flushes_what_was_published(backend: BrokerBackend) -> None:
+    sender, receiver = await backend.connect(), await backend.connect()
     await receiver.declare(queue(ORDERS))
     # A queue so new that its leader is not known yet may refuse its first messages, or be seconds with them on a busy machine.
     while await published(sender, message(ORDERS)) != [Published.CONFIRMED]:
@@ -442,8 +446,8 @@ async def test_closing_flushes_what_was_published(rig: BrokerRig) -> None:
     assert bodies(await inbox.count(before + 50))[-50:] == [b"%d" % number for number in range(50)]
 
 
-async def test_subscriptions_and_topology_come_back_with_the_connection(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_subscriptions_and_topology_come_back_with_the_connection(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS))
     inbox = Recorder[Delivery]()
     client.subscribe(ORDERS, 10, inbox)
@@ -451,7 +455,7 @@ async def test_subscriptions_and_topology_come_back_with_the_connection(rig: Bro
     (await inbox.count(1))[0].ack()
     states = Recorder[BrokerState]()
     client.on_state(states)
-    await rig.cut(client)
+    await backend.cut(client)
     await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
     assert await published(client, message(ORDERS, b"after", "m2")) == [Published.CONFIRMED]
     await inbox.until(lambda seen: b"after" in bodies(seen))
@@ -460,8 +464,8 @@ async def test_subscriptions_and_topology_come_back_with_the_connection(rig: Bro
 # --- topology -------------------------------------------------------------------------------------------------------------
 
 
-async def test_declaring_again_changes_nothing(rig: BrokerRig) -> None:
-    first, second = await rig.connect(), await rig.connect()
+async def test_declaring_again_changes_nothing(backend: BrokerBackend) -> None:
+    first, second = await backend.connect(), await backend.connect()
     await first.declare(queue(ORDERS))
     await published(first, message(ORDERS))
     await first.declare(queue(ORDERS))
@@ -472,8 +476,8 @@ async def test_declaring_again_changes_nothing(rig: BrokerRig) -> None:
     assert len(await inbox.count(1)) == 1
 
 
-async def test_a_queue_with_other_arguments_is_a_fault_and_all_else_works(rig: BrokerRig) -> None:
-    first, second = await rig.connect(), await rig.connect()
+async def test_a_queue_with_other_arguments_is_a_fault_and_all_else_works(backend: BrokerBackend) -> None:
+    first, second = await backend.connect(), await backend.connect()
     await first.declare(queue(ORDERS, limit=50))
     states = Recorder[BrokerState]()
     second.on_state(states)
@@ -491,8 +495,8 @@ async def test_a_queue_with_other_arguments_is_a_fault_and_all_else_works(rig: B
     assert first.state.fault == ""
 
 
-async def test_exchanges_route_by_pattern_to_all_and_to_the_alternate(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_exchanges_route_by_pattern_to_all_and_to_the_alternate(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     one, many, rest = "meshq.orders.v1.on.one", "meshq.orders.v1.on.many", "meshq.test.rest"
     await client.declare(
         Topology(
@@ -528,8 +532,9 @@ async def test_exchanges_route_by_pattern_to_all_and_to_the_alternate(rig: Broke
 # --- deleting -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_queue_is_deleted_with_what_is_in_it_unless_it_is_consumed(rig: BrokerRig) -> None:
-    client, operator = await rig.connect(), await rig.connect()
+@pytest.mark.on_disk
+async def test_a_queue_is_deleted_with_what_is_in_it_unless_it_is_consumed(backend: BrokerBackend) -> None:
+    client, operator = await backend.connect(), await backend.connect()
     await client.declare(queue(ORDERS))
     subscription = client.subscribe(ORDERS, 1, lambda _: None)
 
@@ -549,8 +554,8 @@ async def test_a_queue_is_deleted_with_what_is_in_it_unless_it_is_consumed(rig: 
 # --- figures --------------------------------------------------------------------------------------------------------------
 
 
-async def test_stats_are_of_the_queues_that_are_there_in_the_order_asked_for(rig: BrokerRig) -> None:
-    client = await rig.connect()
+async def test_stats_are_of_the_queues_that_are_there_in_the_order_asked_for(backend: BrokerBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(ORDERS) + queue(BILLING))
     await published(client, *numbered(ORDERS, range(3)))
     inbox = Recorder[Delivery]()

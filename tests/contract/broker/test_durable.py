@@ -16,16 +16,16 @@ import pytest
 from meshq.core import topology
 from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, Topology, call_destination
 from meshq.ports import Broker, BrokerAway, BrokerState, Delivery, Peeked, Publication, Published
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually, published
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 
 EXCHANGES = Topology(exchanges=topology.shared().exchanges)
 EARLY = 0.01
 """Seconds that a clock may differ from another on one machine."""
 
 
-async def connect(rig: BrokerRig, *wanted: Topology) -> Broker:
+async def connect(backend: BrokerBackend, *wanted: Topology) -> Broker:
     """A client with the exchanges of the mesh, and `wanted`, each a declaration of its own."""
-    client = await rig.connect()
+    client = await backend.connect()
     for each in (EXCHANGES, *wanted):
         await client.declare(each)
     assert client.state.fault == ""
@@ -83,11 +83,11 @@ async def gone(client: Broker, queue: str) -> bool:
     return await client.stats([queue]) == []
 
 
-async def cut(rig: BrokerRig, client: Broker) -> None:
+async def cut(backend: BrokerBackend, client: Broker) -> None:
     """Break its connection, and wait until it has another."""
     states = Recorder[BrokerState]()
     client.on_state(states)
-    await rig.cut(client)
+    await backend.cut(client)
     await states.until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
 
 
@@ -98,9 +98,9 @@ async def ready(client: Broker, queue: str, number: int) -> bool:
 # --- delays ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_delayed_messages_come_when_they_are_due_in_order(rig: BrokerRig) -> None:
+async def test_delayed_messages_come_when_they_are_due_in_order(backend: BrokerBackend) -> None:
     topic, now = "ladder.v1", asyncio.get_running_loop().time
-    client = await connect(rig, topology.shared(), topology.service(topic))
+    client = await connect(backend, topology.shared(), topology.service(topic))
     queue = topology.work_queue(topic)
     arrived: dict[int, float] = {}
     inbox = Recorder[Delivery]()
@@ -124,9 +124,9 @@ async def test_delayed_messages_come_when_they_are_due_in_order(rig: BrokerRig) 
     assert waited == [("expired", "meshq.delay.0", 1), ("expired", "meshq.delay.1", 1)]
 
 
-async def test_what_is_delayed_for_a_queue_that_is_gone_is_found_among_the_lost(rig: BrokerRig) -> None:
-    client = await connect(rig, topology.shared(), topology.service("stays.v1"))
-    leaver = await connect(rig, topology.service("leaves.v1"))
+async def test_what_is_delayed_for_a_queue_that_is_gone_is_found_among_the_lost(backend: BrokerBackend) -> None:
+    client = await connect(backend, topology.shared(), topology.service("stays.v1"))
+    leaver = await connect(backend, topology.service("leaves.v1"))
     here, away = topology.work_queue("stays.v1"), topology.work_queue("leaves.v1")
     await leaver.withdraw(topology.service("leaves.v1"))
     await eventually(partial(gone, client, away))
@@ -140,9 +140,10 @@ async def test_what_is_delayed_for_a_queue_that_is_gone_is_found_among_the_lost(
 # --- dead letters ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_message_that_comes_back_too_often_is_dead(rig: BrokerRig) -> None:
+@pytest.mark.on_disk
+async def test_a_message_that_comes_back_too_often_is_dead(backend: BrokerBackend) -> None:
     topic = "crashing.v1"
-    client = await connect(rig, topology.service(topic))
+    client = await connect(backend, topology.service(topic))
     await confirm(client, work(topic, b"poison", reply_to="orders.results"))
     tries = Recorder[int | None]()
 
@@ -165,9 +166,9 @@ async def test_a_message_that_comes_back_too_often_is_dead(rig: BrokerRig) -> No
     }
 
 
-async def test_a_message_over_its_time_is_dead_where_its_queue_has_dead_letters(rig: BrokerRig) -> None:
+async def test_a_message_over_its_time_is_dead_where_its_queue_has_dead_letters(backend: BrokerBackend) -> None:
     topic = "late.v1"
-    client = await connect(rig, topology.service(topic))
+    client = await connect(backend, topology.service(topic))
     await confirm(client, *(work(topic, body, expiration_ms=50) for body in numbers(0, 5)), work(topic, b"stays"))
     found = await inbox_of(client, topology.dead_queue(topic)).count(5)
     assert bodies(found) == numbers(0, 5)
@@ -177,9 +178,9 @@ async def test_a_message_over_its_time_is_dead_where_its_queue_has_dead_letters(
 
 
 @pytest.mark.parametrize("key", ["", "customer-7"])
-async def test_a_call_over_its_time_leaves_nothing(rig: BrokerRig, key: str) -> None:
+async def test_a_call_over_its_time_leaves_nothing(backend: BrokerBackend, key: str) -> None:
     topic = f"waited{len(key)}.v1"
-    client = await connect(rig, topology.service(topic, ordered=True))
+    client = await connect(backend, topology.service(topic, ordered=True))
     place = call_destination(topic, key)
     await confirm(client, Publication(place.exchange, place.key, b"late", "m1", "call", expiration_ms=50))
     await eventually(partial(ready, client, place.queue, 0))
@@ -191,11 +192,11 @@ async def test_a_call_over_its_time_leaves_nothing(rig: BrokerRig, key: str) -> 
 
 
 @pytest.mark.parametrize("end", ["closed", "cut"])
-async def test_the_next_consumer_takes_over_everything_unsettled_in_order(rig: BrokerRig, end: str) -> None:
+async def test_the_next_consumer_takes_over_everything_unsettled_in_order(backend: BrokerBackend, end: str) -> None:
     topic = f"single-{end}.v1"
-    sender = await connect(rig, topology.subscription(topic, "all", "sensor.read.v1", exclusive=True))
+    sender = await connect(backend, topology.subscription(topic, "all", "sensor.read.v1", exclusive=True))
     queue = topology.subscription_queue(topic, "all")
-    first, second = await rig.connect(), await rig.connect()
+    first, second = await backend.connect(), await backend.connect()
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     first.subscribe(queue, 4, held)
     await confirm(sender, *(event("sensor.read.v1", body) for body in numbers(0, 10)))
@@ -207,17 +208,17 @@ async def test_the_next_consumer_takes_over_everything_unsettled_in_order(rig: B
     if end == "closed":
         await first.close()
     else:
-        await rig.cut(first)
+        await backend.cut(first)
     found = await after.count(9)
     assert bodies(found) == [b"0", *numbers(2, 10)]
     assert [delivery.redelivered for delivery in found] == [True] * 4 + [False] * 5
     assert len(held.seen) == 5
 
 
-async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_everything(rig: BrokerRig) -> None:
+async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_everything(backend: BrokerBackend) -> None:
     topic = "handover.v1"
     wanted = topology.subscription(topic, "all", "sensor.read.v1", exclusive=True)
-    first, second = await connect(rig, wanted), await connect(rig, wanted)
+    first, second = await connect(backend, wanted), await connect(backend, wanted)
     queue = topology.subscription_queue(topic, "all")
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     subscription = first.subscribe(queue, 4, held)
@@ -236,9 +237,9 @@ async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_ever
     assert [delivery.redelivered for delivery in found[:2]] == [True] * 2
 
 
-async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(rig: BrokerRig) -> None:
+async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend: BrokerBackend) -> None:
     topic, keys = "keyed.v1", ["a", "b", "c", "d", "e", "f"]
-    sender = await connect(rig, topology.ordered_subscription(topic, "paid", "order.paid.v1"))
+    sender = await connect(backend, topology.ordered_subscription(topic, "paid", "order.paid.v1"))
     inbox = Recorder[Delivery]()
 
     def take(delivery: Delivery) -> None:
@@ -261,10 +262,10 @@ async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(rig: Br
 # --- events ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(rig: BrokerRig) -> None:
+async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(backend: BrokerBackend) -> None:
     patterns = {"exact": "payments.settled.v1", "one": "payments.*.v1", "any": "payments.#.v1"}
     wanted = [topology.subscription("ledger.v1", name, pattern) for name, pattern in patterns.items()]
-    client = await connect(rig, *wanted)
+    client = await connect(backend, *wanted)
     inboxes = {name: inbox_of(client, topology.subscription_queue("ledger.v1", name)) for name in patterns}
     takers = {
         "payments.settled.v1": {"exact", "one", "any"},
@@ -281,10 +282,10 @@ async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(rig: B
     assert {d.user_id for inbox in inboxes.values() for d in inbox.seen} == {client.user}
 
 
-async def test_a_delayed_event_comes_to_every_subscription_once(rig: BrokerRig) -> None:
+async def test_a_delayed_event_comes_to_every_subscription_once(backend: BrokerBackend) -> None:
     topic = "order.shipped.v1"
     wanted = [topology.subscription(service, "shipped", topic) for service in ("mailer.v1", "stats.v1")]
-    client = await connect(rig, topology.shared(), *wanted)
+    client = await connect(backend, topology.shared(), *wanted)
     inboxes = [inbox_of(client, topology.subscription_queue(s, "shipped")) for s in ("mailer.v1", "stats.v1")]
     lost = inbox_of(client, LOST)
     for body in numbers(0, 3):
@@ -295,10 +296,10 @@ async def test_a_delayed_event_comes_to_every_subscription_once(rig: BrokerRig) 
     assert bodies(await lost.count(1)) == [b"nobody"]
 
 
-async def test_a_retry_comes_back_to_its_own_subscription_only(rig: BrokerRig) -> None:
+async def test_a_retry_comes_back_to_its_own_subscription_only(backend: BrokerBackend) -> None:
     topic = "stock.low.v1"
     wanted = [topology.subscription("buyer.v1", name, topic) for name in ("first", "second")]
-    client = await connect(rig, topology.shared(), *wanted)
+    client = await connect(backend, topology.shared(), *wanted)
     first, second = (topology.subscription_queue("buyer.v1", name) for name in ("first", "second"))
     inbox, other = inbox_of(client, first), inbox_of(client, second)
     await confirm(client, delayed(1, first, b"again"))
@@ -307,14 +308,14 @@ async def test_a_retry_comes_back_to_its_own_subscription_only(rig: BrokerRig) -
     assert bodies(await other.count(1)) == [b"at once"]
 
 
-async def test_a_broadcast_goes_to_every_instance_that_is_connected(rig: BrokerRig) -> None:
+async def test_a_broadcast_goes_to_every_instance_that_is_connected(backend: BrokerBackend) -> None:
     topic, pattern = "cache.v1", "prices.changed.v1"
     names = {instance: topology.broadcast_queue(topic, "prices", instance) for instance in ("a", "b")}
-    sender = await connect(rig, topology.shared())
+    sender = await connect(backend, topology.shared())
     clients, inboxes = {}, {}
     for instance, queue in names.items():
         wanted = topology.broadcast_subscription(topic, "prices", pattern, instance)
-        clients[instance] = await connect(rig, wanted)
+        clients[instance] = await connect(backend, wanted)
         inboxes[instance] = inbox_of(clients[instance], queue)
     await confirm(sender, event(pattern, b"both"))
     for inbox in inboxes.values():
@@ -332,9 +333,10 @@ async def test_a_broadcast_goes_to_every_instance_that_is_connected(rig: BrokerR
 # --- logs -----------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_log_is_read_from_anywhere_and_keeps_what_was_read(rig: BrokerRig) -> None:
+@pytest.mark.on_disk
+async def test_a_log_is_read_from_anywhere_and_keeps_what_was_read(backend: BrokerBackend) -> None:
     topic = "price.set.v1"
-    client = await connect(rig, topology.log(topic))
+    client = await connect(backend, topology.log(topic))
     log = topology.log_queue(topic)
     await confirm(client, *(event(topic, body) for body in numbers(0, 10)))
     first = await inbox_of(client, log, offset="first").count(10)
@@ -351,9 +353,9 @@ async def test_a_log_is_read_from_anywhere_and_keeps_what_was_read(rig: BrokerRi
         assert bodies(await inbox.until(lambda seen: seen[-1].body == b"10")) == numbers(start, 11)
 
 
-async def test_a_log_gives_no_more_than_prefetch_unsettled(rig: BrokerRig) -> None:
+async def test_a_log_gives_no_more_than_prefetch_unsettled(backend: BrokerBackend) -> None:
     topic = "price.read.v1"
-    client = await connect(rig, topology.log(topic), topology.service("marks.v1"))
+    client = await connect(backend, topology.log(topic), topology.service("marks.v1"))
     await confirm(client, *(event(topic, body) for body in numbers(0, 10)))
     inbox, marks = Recorder[Delivery](), inbox_of(client, topology.work_queue("marks.v1"))
     client.subscribe(topology.log_queue(topic), 3, inbox, offset="first")
@@ -372,9 +374,9 @@ async def test_a_log_gives_no_more_than_prefetch_unsettled(rig: BrokerRig) -> No
     assert bodies(inbox.seen) == numbers(0, 10)
 
 
-async def test_the_next_of_a_log_is_what_comes_from_now_on(rig: BrokerRig) -> None:
+async def test_the_next_of_a_log_is_what_comes_from_now_on(backend: BrokerBackend) -> None:
     topic = "price.next.v1"
-    client = await connect(rig, topology.log(topic))
+    client = await connect(backend, topology.log(topic))
     await confirm(client, *(event(topic, body) for body in numbers(0, 5)))
     inbox = inbox_of(client, topology.log_queue(topic), offset="next")
 
@@ -386,9 +388,9 @@ async def test_the_next_of_a_log_is_what_comes_from_now_on(rig: BrokerRig) -> No
     assert set(bodies(inbox.seen)) == {b"new"}
 
 
-async def test_a_log_is_read_from_a_time(rig: BrokerRig) -> None:
+async def test_a_log_is_read_from_a_time(backend: BrokerBackend) -> None:
     topic = "price.time.v1"
-    client = await connect(rig, topology.log(topic))
+    client = await connect(backend, topology.log(topic))
     await confirm(client, *(event(topic, body) for body in numbers(0, 3)))
     before = datetime.now(UTC)
 
@@ -403,19 +405,21 @@ async def test_a_log_is_read_from_a_time(rig: BrokerRig) -> None:
     assert bodies(await all_of_it.count(6)) == numbers(0, 6)
 
 
-async def test_a_reader_of_a_log_begins_again_with_its_connection(rig: BrokerRig) -> None:
+async def test_a_reader_of_a_log_begins_again_with_its_connection(backend: BrokerBackend) -> None:
     topic = "price.again.v1"
-    client = await connect(rig, topology.log(topic))
+    client = await connect(backend, topology.log(topic))
     await confirm(client, *(event(topic, body) for body in numbers(0, 3)))
     inbox = inbox_of(client, topology.log_queue(topic), offset="first")
     await inbox.count(3)
-    await rig.cut(client)
+    await backend.cut(client)
     assert bodies(await inbox.count(6)) == numbers(0, 3) * 2
 
 
-async def test_an_event_goes_to_its_log_and_to_its_subscriptions(rig: BrokerRig) -> None:
+async def test_an_event_goes_to_its_log_and_to_its_subscriptions(backend: BrokerBackend) -> None:
     topic, name = "price.both.v1", "both"
-    client = await connect(rig, topology.shared(), topology.log(topic), topology.subscription("shop.v1", name, topic))
+    client = await connect(
+        backend, topology.shared(), topology.log(topic), topology.subscription("shop.v1", name, topic)
+    )
     log = inbox_of(client, topology.log_queue(topic), offset="first")
     subscription = inbox_of(client, topology.subscription_queue("shop.v1", name))
     later = topology.delayed_event(topology.event_key(topic))
@@ -428,9 +432,9 @@ async def test_an_event_goes_to_its_log_and_to_its_subscriptions(rig: BrokerRig)
 
 
 @pytest.mark.long  # of two versions of RabbitMQ test_rabbitmq_only has it, of the embedded one test_dead_letters
-async def test_a_queue_looked_at_a_hundred_times_still_holds_everything_in_order(rig: BrokerRig) -> None:
+async def test_a_queue_looked_at_a_hundred_times_still_holds_everything_in_order(backend: BrokerBackend) -> None:
     topic = "looked-at.v1"
-    client, viewer = await connect(rig, topology.dead(topic)), await rig.connect()
+    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
     queue = topology.dead_queue(topic)
     await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 30)))
     for _ in range(100):
@@ -441,9 +445,9 @@ async def test_a_queue_looked_at_a_hundred_times_still_holds_everything_in_order
     assert bodies(await inbox_of(client, queue).count(30)) == numbers(0, 30)
 
 
-async def test_what_is_held_comes_back_to_its_place_but_for_what_was_acknowledged(rig: BrokerRig) -> None:
+async def test_what_is_held_comes_back_to_its_place_but_for_what_was_acknowledged(backend: BrokerBackend) -> None:
     topic = "held.v1"
-    client, viewer = await connect(rig, topology.dead(topic)), await rig.connect()
+    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
     queue = topology.dead_queue(topic)
     await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 10)))
     held = await viewer.peek(queue, 4)
@@ -461,9 +465,9 @@ async def test_what_is_held_comes_back_to_its_place_but_for_what_was_acknowledge
     await again.release()
 
 
-async def test_held_messages_are_nobody_elses_until_they_are_released(rig: BrokerRig) -> None:
+async def test_held_messages_are_nobody_elses_until_they_are_released(backend: BrokerBackend) -> None:
     topic = "held-back.v1"
-    client, viewer = await connect(rig, topology.dead(topic)), await rig.connect()
+    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
     queue = topology.dead_queue(topic)
     await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 4)))
     held = await viewer.peek(queue, 3)
@@ -474,14 +478,14 @@ async def test_held_messages_are_nobody_elses_until_they_are_released(rig: Broke
     assert bodies(await inbox.count(4)) == [b"3", *numbers(0, 3)]
 
 
-async def test_what_was_held_comes_back_when_the_connection_goes(rig: BrokerRig) -> None:
+async def test_what_was_held_comes_back_when_the_connection_goes(backend: BrokerBackend) -> None:
     topic = "held-lost.v1"
-    client, viewer = await connect(rig, topology.dead(topic)), await rig.connect()
+    client, viewer = await connect(backend, topology.dead(topic)), await backend.connect()
     queue = topology.dead_queue(topic)
     await confirm(client, *(dead_letter(topic, body) for body in numbers(0, 4)))
     held = await viewer.peek(queue, 3)
     assert bodies(list(held.deliveries)) == numbers(0, 3)
-    await rig.cut(viewer)
+    await backend.cut(viewer)
     await eventually(partial(ready, client, queue, 4))  # the broker has noticed
     assert bodies(await inbox_of(client, queue).count(4)) == numbers(0, 4)
     assert not any(delivery.live for delivery in held.deliveries)
@@ -489,13 +493,13 @@ async def test_what_was_held_comes_back_when_the_connection_goes(rig: BrokerRig)
     await held.release()
 
 
-async def test_nothing_is_held_of_what_is_not_there(rig: BrokerRig) -> None:
-    client = await connect(rig, topology.dead("empty.v1"))
+async def test_nothing_is_held_of_what_is_not_there(backend: BrokerBackend) -> None:
+    client = await connect(backend, topology.dead("empty.v1"))
     assert _seen(await client.peek("meshq.nobody.v1.dead", 10)) == ([], 0)
     held = await client.peek(topology.dead_queue("empty.v1"), 10)
     assert _seen(held) == ([], 0)
     await held.release()
-    away = rig.client()
+    away = backend.client()
     with pytest.raises(BrokerAway):
         await away.peek(topology.dead_queue("empty.v1"), 10)
 
@@ -507,11 +511,11 @@ def _seen(held: Peeked) -> tuple[list[bytes], int]:
 # --- taking back ----------------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_withdrawn_is_gone_and_stays_away(rig: BrokerRig) -> None:
+async def test_what_is_withdrawn_is_gone_and_stays_away(backend: BrokerBackend) -> None:
     topic, pattern = "leaver.v1", "user.left.v1"
     unwanted = topology.subscription(topic, "left", pattern)
     queue = topology.subscription_queue(topic, "left")
-    client = await connect(rig, topology.service(topic), unwanted)
+    client = await connect(backend, topology.service(topic), unwanted)
     await confirm(client, event(pattern, b"0"))
     subscription = client.subscribe(queue, 10, lambda delivery: delivery.ack())
     await eventually(partial(ready, client, queue, 0))
@@ -525,17 +529,17 @@ async def test_what_is_withdrawn_is_gone_and_stays_away(rig: BrokerRig) -> None:
         return await gone(client, queue)
 
     await eventually(withdrawn)
-    await cut(rig, client)
+    await cut(backend, client)
     assert await gone(client, queue)
     assert await published(client, event(pattern, b"2")) == [Published.UNROUTABLE]
     await confirm(client, dead_letter(topic, b"0"), work(topic, b"0"))  # the service's own are still there, bound
 
 
-async def test_a_queue_with_something_in_it_is_not_deleted(rig: BrokerRig) -> None:
+async def test_a_queue_with_something_in_it_is_not_deleted(backend: BrokerBackend) -> None:
     topic, pattern = "keeper.v1", "user.kept.v1"
     unwanted = topology.subscription(topic, "kept", pattern)
     queue = topology.subscription_queue(topic, "kept")
-    client = await connect(rig, topology.service(topic), unwanted)
+    client = await connect(backend, topology.service(topic), unwanted)
     await confirm(client, event(pattern, b"0"))
     await client.withdraw(unwanted)
     assert await published(client, event(pattern, b"1")) == [Published.UNROUTABLE]
@@ -543,10 +547,10 @@ async def test_a_queue_with_something_in_it_is_not_deleted(rig: BrokerRig) -> No
     assert bodies(await inbox_of(client, queue).count(1)) == [b"0"]
 
 
-async def test_what_two_declarations_want_stays_until_both_are_withdrawn(rig: BrokerRig) -> None:
+async def test_what_two_declarations_want_stays_until_both_are_withdrawn(backend: BrokerBackend) -> None:
     topic, pattern = "twice.v1", "user.twice.v1"
     one, other = topology.subscription(topic, "one", pattern), topology.subscription(topic, "other", pattern)
-    client = await connect(rig, one, other)
+    client = await connect(backend, one, other)
     await client.withdraw(one)
     await eventually(partial(gone, client, topology.subscription_queue(topic, "one")))
     await confirm(client, event(pattern, b"0"))
@@ -556,18 +560,18 @@ async def test_what_two_declarations_want_stays_until_both_are_withdrawn(rig: Br
     await eventually(partial(gone, client, topology.dead_queue(topic)))
 
 
-async def test_a_log_with_something_in_it_is_not_deleted(rig: BrokerRig) -> None:
+async def test_a_log_with_something_in_it_is_not_deleted(backend: BrokerBackend) -> None:
     topic = "price.kept.v1"
-    client = await connect(rig, topology.log(topic))
+    client = await connect(backend, topology.log(topic))
     await confirm(client, event(topic, b"0"))
     await client.withdraw(topology.log(topic))
     assert await published(client, event(topic, b"1")) == [Published.UNROUTABLE]
     assert bodies(await inbox_of(client, topology.log_queue(topic), offset="first").count(1)) == [b"0"]
 
 
-async def test_what_is_withdrawn_without_a_connection_is_not_declared_again(rig: BrokerRig) -> None:
+async def test_what_is_withdrawn_without_a_connection_is_not_declared_again(backend: BrokerBackend) -> None:
     topic = "never.v1"
-    client = rig.client()
+    client = backend.client()
     for wanted in (EXCHANGES, topology.dead(topic), topology.dead("always.v1")):
         await client.declare(wanted)
     await client.withdraw(topology.dead(topic))

@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.topology import call_queue
 from meshq.ports import Delivery
-from tests.contract.broker.backends import RabbitRig, Recorder, message, published, queue
+from tests.contract.broker.backends import RabbitBackend, Recorder, message, published, queue
 from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.long]  # over three nodes
@@ -16,12 +16,12 @@ MANY, AFTER = 300, 50
 
 
 async def test_what_is_acknowledged_at_the_very_end_does_not_come_again(rabbitmq: Cluster, vhost: str) -> None:
-    rigs = [RabbitRig(f"{url}/{vhost}") for url in each_node(rabbitmq.url(vhost))]
+    backends = [RabbitBackend(f"{url}/{vhost}") for url in each_node(rabbitmq.url(vhost))]
     try:
-        owner = await rigs[0].connect()
+        owner = await backends[0].connect()
         await owner.declare(queue("work"))
-        for rig in rigs:  # the leader is at one of them: to the others it is remote
-            client = await rig.connect()
+        for backend in backends:  # the leader is at one of them: to the others it is remote
+            client = await backend.connect()
             await published(owner, *(message("work", ident=f"m{number}") for number in range(MANY)))
             first = Recorder[Delivery]()
             subscription = client.subscribe("work", MANY, first)
@@ -41,17 +41,17 @@ async def test_what_is_acknowledged_at_the_very_end_does_not_come_again(rabbitmq
                 each.ack()
             after.cancel()
     finally:
-        for rig in rigs:
-            await rig.close()
+        for backend in backends:
+            await backend.close()
 
 
 async def test_who_leaves_while_calls_come_all_the_time_marks_none_as_delivered_before(
     rabbitmq: Cluster, vhost: str
 ) -> None:
     """Too few of them to use up the prefetch, and never a pause."""
-    rig, calls = RabbitRig(rabbitmq.url(vhost)), call_queue("orders.v1")
+    backend, calls = RabbitBackend(rabbitmq.url(vhost)), call_queue("orders.v1")
     try:
-        leaving, staying = await rig.connect(), await rig.connect()
+        leaving, staying = await backend.connect(), await backend.connect()
         await staying.declare(queue(calls))
         both = Recorder[Delivery]()
 
@@ -79,7 +79,7 @@ async def test_who_leaves_while_calls_come_all_the_time_marks_none_as_delivered_
         assert [each.message_id for each in both.seen] == [f"m{number}" for number in range(sent)]
         assert not any(each.redelivered for each in both.seen)
     finally:
-        await rig.close()
+        await backend.close()
 
 
 def each_node(url: str) -> list[str]:

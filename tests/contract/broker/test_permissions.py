@@ -20,7 +20,7 @@ from meshq.core import topology
 from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, REPLIES, RETURN, Topology, delay_key
 from meshq.kube.access import parse
 from meshq.ports import BrokerState, Delivery, Publication, Published
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually, published
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.users import broker_users
 
@@ -45,7 +45,7 @@ OWN, OTHER = "meshq.orders.v1.work", "meshq.ledger.v1.work"
 STARS = "*." * topology.DELAY_LEVELS
 
 
-class Mesh:
+class RestrictedVhost:
     """A virtual host as `meshq policy apply` leaves it, and everything of `ledger`."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -93,8 +93,8 @@ class Mesh:
         self.cluster.delete_vhost(self.vhost)
 
 
-def mesh_on(fixture: str, request: pytest.FixtureRequest) -> Iterator[Mesh]:
-    mesh = Mesh(request.getfixturevalue(fixture))
+def mesh_on(fixture: str, request: pytest.FixtureRequest) -> Iterator[RestrictedVhost]:
+    mesh = RestrictedVhost(request.getfixturevalue(fixture))
     yield mesh
     mesh.close()
 
@@ -106,7 +106,7 @@ def mesh_on(fixture: str, request: pytest.FixtureRequest) -> Iterator[Mesh]:
         pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ],
 )
-def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
+def mesh(request: pytest.FixtureRequest) -> Iterator[RestrictedVhost]:
     yield from mesh_on(request.param, request)
 
 
@@ -335,7 +335,7 @@ CLOSED: dict[str, Try] = {
 
 
 @pytest.fixture(scope="module")
-def declared(mesh: Mesh) -> Mesh:
+def declared(mesh: RestrictedVhost) -> RestrictedVhost:
     """Everything of `orders` is there, declared by itself."""
     channel = mesh.channel("orders")
     for wanted in OWN_PARTS.values():
@@ -343,7 +343,7 @@ def declared(mesh: Mesh) -> Mesh:
     return mesh
 
 
-def refusal(mesh: Mesh, attempt: Try) -> int:
+def refusal(mesh: RestrictedVhost, attempt: Try) -> int:
     """The code with which the broker closed the channel or connection, 0 where it did not."""
     channel = mesh.channel("orders")
     try:
@@ -355,22 +355,22 @@ def refusal(mesh: Mesh, attempt: Try) -> int:
 
 
 @pytest.mark.parametrize("door", OPEN)
-def test_its_own_door_is_open(declared: Mesh, door: str) -> None:
+def test_its_own_door_is_open(declared: RestrictedVhost, door: str) -> None:
     assert refusal(declared, OPEN[door]) == 0
 
 
 @pytest.mark.parametrize("door", CLOSED)
-def test_every_other_door_is_closed(declared: Mesh, door: str) -> None:
+def test_every_other_door_is_closed(declared: RestrictedVhost, door: str) -> None:
     assert refusal(declared, CLOSED[door]) == ACCESS_REFUSED
 
 
-def test_nobody_publishes_under_another_name(declared: Mesh) -> None:
+def test_nobody_publishes_under_another_name(declared: RestrictedVhost) -> None:
     forged = publishes(CALLS, "billing.v1.call", declared.users["ledger"].user)
     assert refusal(declared, forged) == 406  # PRECONDITION_FAILED: not the authenticated user
     assert refusal(declared, publishes(CALLS, "billing.v1.call", declared.users["orders"].user)) == 0
 
 
-def test_whoever_may_do_everything_may_do_what_is_its(mesh: Mesh) -> None:
+def test_whoever_may_do_everything_may_do_what_is_its(mesh: RestrictedVhost) -> None:
     """`gateway` calls, publishes and subscribes as it likes, and is kept out of other queues."""
     channel, own = mesh.channel("gateway"), "meshq.gateway.v1.work"
     for attempt in (
@@ -438,7 +438,9 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_what_comes_by_a_way_around_proves_nothing(declared: Mesh, way: str, clients: "Clients") -> None:
+async def test_what_comes_by_a_way_around_proves_nothing(
+    declared: RestrictedVhost, way: str, clients: "Clients"
+) -> None:
     """No right of RabbitMQ's forbids these; so what comes by them has nobody's word."""
     ledger = await clients.connect("ledger")
     found = Recorder[Delivery]()
@@ -452,7 +454,7 @@ async def test_what_comes_by_a_way_around_proves_nothing(declared: Mesh, way: st
     channel.queue_delete("meshq.orders.trick")
 
 
-async def test_what_comes_straight_or_delayed_proves_its_sender(declared: Mesh, clients: "Clients") -> None:
+async def test_what_comes_straight_or_delayed_proves_its_sender(declared: RestrictedVhost, clients: "Clients") -> None:
     ledger, orders = await clients.connect("ledger"), await clients.connect("orders")
     await ledger.declare(topology.service("ledger.v1"))
     billing = AmqpBroker(declared.cluster.url(declared.vhost), name="billing", clock=SystemClock())
@@ -472,10 +474,10 @@ async def test_what_comes_straight_or_delayed_proves_its_sender(declared: Mesh, 
 # --- a service at work ------------------------------------------------------------------------------------------------------
 
 
-class Clients(BrokerRig):
+class Clients(BrokerBackend):
     """Adapters with the rights of one service."""
 
-    def __init__(self, mesh: Mesh) -> None:
+    def __init__(self, mesh: RestrictedVhost) -> None:
         super().__init__()
         self._mesh = mesh
 
@@ -496,11 +498,13 @@ class Clients(BrokerRig):
 
 
 @pytest.fixture
-def clients(mesh: Mesh) -> Clients:
+def clients(mesh: RestrictedVhost) -> Clients:
     return Clients(mesh)
 
 
-async def test_all_the_durable_traffic_of_a_service_works_with_its_own_rights(mesh: Mesh, clients: Clients) -> None:
+async def test_all_the_durable_traffic_of_a_service_works_with_its_own_rights(
+    mesh: RestrictedVhost, clients: Clients
+) -> None:
     orders = await clients.connect()
     exclusive = {
         "replies": topology.replies("orders", "b", "2"),
@@ -542,7 +546,7 @@ async def test_all_the_durable_traffic_of_a_service_works_with_its_own_rights(me
     assert orders.state == BrokerState(True, True, "")
 
 
-async def test_what_it_may_not_publish_is_refused_and_the_rest_goes_on(mesh: Mesh, clients: Clients) -> None:
+async def test_what_it_may_not_publish_is_refused_and_the_rest_goes_on(mesh: RestrictedVhost, clients: Clients) -> None:
     orders = await clients.connect()
     await orders.declare(topology.service("orders.v1"))
     refused = Publication(CALLS, "ledger.v1.work", b"no", "m1", "call")
@@ -555,7 +559,7 @@ async def test_what_it_may_not_publish_is_refused_and_the_rest_goes_on(mesh: Mes
     await eventually(goes_on)
 
 
-def test_the_broker_has_the_rights_that_were_rendered(mesh: Mesh) -> None:
+def test_the_broker_has_the_rights_that_were_rendered(mesh: RestrictedVhost) -> None:
     (given,) = (each for each in parse({"services": SERVICES}).rights() if each.service == "orders")
     management, user = mesh.cluster.management, mesh.users["orders"].user
     found = management.request("GET", f"permissions/{mesh.vhost}/{user}")

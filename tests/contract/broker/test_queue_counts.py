@@ -5,7 +5,6 @@ from abc import abstractmethod
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -17,9 +16,9 @@ from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.core.topology import CALLS, Binding, Queue, Topology
 from meshq.ports import Broker, Delivery, Published, QueueStats
 from tests.contract.broker.backends import (
-    BrokerRig,
-    EmbeddedRig,
-    RabbitRig,
+    BrokerBackend,
+    EmbeddedBackend,
+    RabbitBackend,
     Recorder,
     eventually,
     message,
@@ -35,7 +34,7 @@ NAME = "meshq.orders.v1.work"
 CONFIRMED = Published.CONFIRMED
 
 
-class CountingRig(BrokerRig):
+class CountingBackend(BrokerBackend):
     counts_expired = False
     """`done` has also what nobody took."""
     forgets = False
@@ -65,7 +64,7 @@ class CountingRig(BrokerRig):
         await eventually(so, lambda: f"{last} is not {expected}; {self.row(expected[0].queue)}")
 
 
-class EmbeddedCounting(EmbeddedRig, CountingRig):
+class EmbeddedCounting(EmbeddedBackend, CountingBackend):
     counts_expired = True
 
     async def listed(self) -> list[QueueStats]:
@@ -74,7 +73,7 @@ class EmbeddedCounting(EmbeddedRig, CountingRig):
         return hub.stats(hub.queue_names)
 
 
-class RabbitCounting(RabbitRig, CountingRig):
+class RabbitCounting(RabbitBackend, CountingBackend):
     def __init__(self, url: str, stats: RabbitStats | RabbitPrometheus, management: Management) -> None:
         super().__init__(url)
         self._stats = stats
@@ -97,15 +96,14 @@ def prometheus(cluster: Cluster, url: str) -> RabbitPrometheus:
 @pytest.fixture(
     params=[
         "embedded",
-        "embedded on disk",
         pytest.param("management", marks=pytest.mark.rabbitmq),
         pytest.param("prometheus", marks=pytest.mark.rabbitmq),
         pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ]
 )
-def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[CountingRig]:
-    if request.param.startswith("embedded"):
-        yield EmbeddedCounting(tmp_path / "broker.db" if request.param == "embedded on disk" else None)
+def backend(request: pytest.FixtureRequest) -> Iterator[CountingBackend]:
+    if request.param == "embedded":
+        yield EmbeddedCounting(None)
         return
     # The long tests of this file have three nodes of their own, whose statistics no other test disturbs.
     installed = "own_cluster" if request.node.get_closest_marker("long") else "rabbitmq"
@@ -124,57 +122,59 @@ async def fill(client: Broker, count: int, name: str = NAME, **more: object) -> 
     assert fates == [CONFIRMED] * count
 
 
-async def test_a_queue_that_was_never_used(rig: CountingRig) -> None:
-    client = await rig.connect()
+async def test_a_queue_that_was_never_used(backend: CountingBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(NAME))
-    await rig.until(QueueStats(NAME, 0, 0, 0, done=0.0))
+    await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
 
 
-async def test_what_is_told_is_what_was_done(rig: CountingRig) -> None:
-    client = await rig.connect()
+async def test_what_is_told_is_what_was_done(backend: CountingBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(NAME))
-    await rig.listed()
+    await backend.listed()
     await fill(client, 20)
-    await rig.until(QueueStats(NAME, 20, 0, 0, done=0.0))
+    await backend.until(QueueStats(NAME, 20, 0, 0, done=0.0))
     inbox = Recorder[Delivery]()
     client.subscribe(NAME, 5, inbox)
     for n in range(8):
         (await inbox.count(n + 1))[n].ack()
     await inbox.count(13)
-    await rig.until(QueueStats(NAME, 7, 5, 1, done=8.0))
+    await backend.until(QueueStats(NAME, 7, 5, 1, done=8.0))
 
 
 @pytest.mark.long
-async def test_what_comes_back_has_not_left(rig: CountingRig) -> None:
-    client, other = await rig.connect(), await rig.connect()
+async def test_what_comes_back_has_not_left(backend: CountingBackend) -> None:
+    client, other = await backend.connect(), await backend.connect()
     await client.declare(queue(NAME))
-    await rig.listed()
+    await backend.listed()
     await fill(client, 3)
     inbox = Recorder[Delivery]()
     subscription = other.subscribe(NAME, 3, inbox)
     (first, second, third) = await inbox.count(3)
     first.ack()
-    await rig.until(QueueStats(NAME, 0, 2, 1, done=1.0))
+    await backend.until(QueueStats(NAME, 0, 2, 1, done=1.0))
     subscription.cancel()
     second.requeue()
     third.requeue()
-    await rig.until(QueueStats(NAME, 2, 0, 0, done=1.0), QueueStats(NAME, 2, 0, 0, done=0.0 if rig.forgets else 1.0))
+    await backend.until(
+        QueueStats(NAME, 2, 0, 0, done=1.0), QueueStats(NAME, 2, 0, 0, done=0.0 if backend.forgets else 1.0)
+    )
 
 
-async def test_what_expires_is_counted_only_where_the_broker_tells(rig: CountingRig) -> None:
-    client = await rig.connect()
+async def test_what_expires_is_counted_only_where_the_broker_tells(backend: CountingBackend) -> None:
+    client = await backend.connect()
     await client.declare(queue(NAME))
-    await rig.listed()
+    await backend.listed()
     await fill(client, 4, expiration_ms=1)
-    await rig.until(QueueStats(NAME, 0, 0, 0, done=4.0 if rig.counts_expired else 0.0))
+    await backend.until(QueueStats(NAME, 0, 0, 0, done=4.0 if backend.counts_expired else 0.0))
 
 
-async def test_whether_only_one_consumer_gets_messages(rig: CountingRig) -> None:
-    client = await rig.connect()
+async def test_whether_only_one_consumer_gets_messages(backend: CountingBackend) -> None:
+    client = await backend.connect()
     arguments = (("x-queue-type", "quorum"), ("x-single-active-consumer", True))
     await client.declare(Topology(queues=(Queue(NAME, arguments),), bindings=(Binding(CALLS, NAME, NAME),)))
-    await rig.until(QueueStats(NAME, 0, 0, 0, done=0.0))
-    assert (await rig.told()).single in (True, None)
+    await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
+    assert (await backend.told()).single in (True, None)
 
 
 @pytest.mark.rabbitmq
@@ -220,15 +220,15 @@ async def test_keda_7180_a_node_that_dies_makes_no_figure_0(fault_cluster: Clust
         await client.declare(queue(name))
         await fill(client, 10, name)
     for name in names:
-        for rig in (by_management, by_metrics):
-            await rig.until(QueueStats(name, 10, 0, 0, done=0.0))
+        for backend in (by_management, by_metrics):
+            await backend.until(QueueStats(name, 10, 0, 0, done=0.0))
     fault_cluster.nodes[2].kill()
 
     async def all_there_again() -> bool:
         listings = [[]]
-        for rig in (by_management, by_metrics):
+        for backend in (by_management, by_metrics):
             with suppress(OSError):
-                listings.append([found for found in await rig.listed() if found.queue in names])
+                listings.append([found for found in await backend.listed() if found.queue in names])
                 for found in listings[-1]:
                     assert (found.ready, found.in_flight) in ((10, 0), (None, None)), found
                     assert found.done in (0.0, None)

@@ -19,7 +19,7 @@ from meshq.core.topology import EVENTS, Topology, log_queue, shared
 from meshq.ports import BrokerState, Delivery, Peeked, Priorities, Publication, Published, QueueStats
 from meshq_sidecar.inbound import settling
 from scripts import gen_definitions as definitions
-from tests.contract.broker.backends import RabbitRig, Recorder, eventually, message, published, queue
+from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, published, queue
 from tests.contract.delivery.test_durable import DEAD, SENT, mesh_over
 from tests.support.servers.rabbitmq import Cluster
 
@@ -27,7 +27,7 @@ ORDERS = "meshq.orders.v1.work"
 OWN_ONLY = (r"^meshq\.orders\.", r"^meshq\.(orders\.|(calls|events|replies|dead|delay)$)", r"^meshq\.(orders\.|(calls|events|replies|dead|return)$)")  # fmt: skip
 
 
-class Rabbit(RabbitRig):
+class Rabbit(RabbitBackend):
     """A virtual host of the test's own, and what an operator can do to it."""
 
     def __init__(self, cluster: Cluster, vhost: str) -> None:

@@ -30,7 +30,7 @@ from meshq_sidecar.inbound.settling import Settler
 from meshq_sidecar.inbound.waited import IncomingCalls
 from meshq_sidecar.subscriptions.leftovers import Leftovers
 from meshq_sidecar.subscriptions.subscriptions import Subscriptions
-from tests.contract.broker.backends import SECONDS, BrokerRig, Recorder
+from tests.contract.broker.backends import SECONDS, BrokerBackend, Recorder
 from tests.support.fakes.doubles import Counted, Pictured
 from tests.support.registries import EmbeddedRegistryHub
 
@@ -162,8 +162,8 @@ class Member:
 class Mesh:
     """Members over one broker and one store; all that their apps got is in `posted`."""
 
-    def __init__(self, rig: BrokerRig) -> None:
-        self.rig = rig
+    def __init__(self, backend: BrokerBackend) -> None:
+        self.backend = backend
         self.posted = Recorder[Posted]()
         self._store = EmbeddedStore(SystemClock())
         self._members: list[Member] = []
@@ -178,7 +178,7 @@ class Mesh:
     ) -> Member:
         store = self._store
         await store.open()
-        member = Member(await self.rig.connect(), store, service, instance, self.posted, version)
+        member = Member(await self.backend.connect(), store, service, instance, self.posted, version)
         self._members.append(member)
         return await member.open(*subscriptions, log=log)
 

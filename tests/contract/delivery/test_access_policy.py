@@ -30,7 +30,7 @@ SECRET, NEW_SECRET = "0123456789abcdef", "fedcba9876543210"
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
-class Rig(NamedTuple):
+class PolicyFile(NamedTuple):
     """A file of its own mesh on servers that others use too."""
 
     file: Path
@@ -71,8 +71,8 @@ class Rig(NamedTuple):
 
 
 @pytest.fixture(params=["rabbitmq", pytest.param("rabbitmq4", marks=pytest.mark.docker)])
-def rig(request: pytest.FixtureRequest, redis_url: str, tmp_path: Path) -> Iterator[Rig]:
-    found = Rig(tmp_path / "access.yaml", unique("m"), request.getfixturevalue(request.param), redis_url)
+def policy_file(request: pytest.FixtureRequest, redis_url: str, tmp_path: Path) -> Iterator[PolicyFile]:
+    found = PolicyFile(tmp_path / "access.yaml", unique("m"), request.getfixturevalue(request.param), redis_url)
     yield found
     management = found.cluster.management
     management.delete_vhost(found.mesh)
@@ -89,75 +89,83 @@ def changed(ran: Ran) -> set[tuple[str, str, str]]:
     return {(row["change"], row["what"], row["name"].partition("-m-")[0]) for row in ran.json}
 
 
-def test_what_apply_gives_diff_finds_again(rig: Rig) -> None:
-    rig.write(shop={"calls": ["orders"]}, orders={"publishes": ["orders.placed"], "logs": ["orders.placed"]})
-    assert rig.run("diff").code == 1
-    applied = rig.run("apply", "-o", "json")
+def test_what_apply_gives_diff_finds_again(policy_file: PolicyFile) -> None:
+    policy_file.write(shop={"calls": ["orders"]}, orders={"publishes": ["orders.placed"], "logs": ["orders.placed"]})
+    assert policy_file.run("diff").code == 1
+    applied = policy_file.run("apply", "-o", "json")
     assert applied.code == 0
     assert {("add", "vhost", "m"), ("add", "user", "shop"), ("add", "permission", "orders")} <= {
         (change, what, name.partition("-")[0]) for change, what, name in changed(applied)
     }
-    again = rig.run("diff")
+    again = policy_file.run("diff")
     assert (again.code, again.out, again.err) == (0, "", "RabbitMQ and Redis match the file\n")
 
-    rig.write(shop={}, orders={"publishes": ["orders.placed"], "logs": ["orders.placed"]})
-    assert changed(rig.run("diff", "-o", "json")) == {
+    policy_file.write(shop={}, orders={"publishes": ["orders.placed"], "logs": ["orders.placed"]})
+    assert changed(policy_file.run("diff", "-o", "json")) == {
         ("change", "topic permission", name) for name in ("shop", "orders")
     }
-    assert rig.run("apply").code == rig.run("diff").code == 0
-    assert ("change", "user", "shop") in changed(rig.run("diff", "-o", "json", secret="another secret 123"))
+    assert policy_file.run("apply").code == policy_file.run("diff").code == 0
+    assert ("change", "user", "shop") in changed(policy_file.run("diff", "-o", "json", secret="another secret 123"))
 
 
-def test_what_the_file_does_not_name_any_more_goes_with_prune_alone(rig: Rig) -> None:
-    rig.write(shop={}, orders={})
-    assert rig.run("apply").code == 0
-    rig.write(orders={})
-    kept = rig.run("apply", "-o", "json")
+def test_what_the_file_does_not_name_any_more_goes_with_prune_alone(policy_file: PolicyFile) -> None:
+    policy_file.write(shop={}, orders={})
+    assert policy_file.run("apply").code == 0
+    policy_file.write(orders={})
+    kept = policy_file.run("apply", "-o", "json")
     assert {change for change, _, _ in changed(kept)} == {"remove"}
     assert "--prune removes them" in kept.err
-    assert rig.run("diff").code == 1
-    assert rig.run("apply", "--prune").code == rig.run("diff").code == 0
-    assert f"shop-{rig.mesh}" not in {user["name"] for user in rig.cluster.management.request("GET", "users")}
+    assert policy_file.run("diff").code == 1
+    assert policy_file.run("apply", "--prune").code == policy_file.run("diff").code == 0
+    assert f"shop-{policy_file.mesh}" not in {
+        user["name"] for user in policy_file.cluster.management.request("GET", "users")
+    }
 
 
-def test_a_service_with_its_secret_does_what_the_file_says_and_no_more(rig: Rig) -> None:
-    rig.write(shop={"calls": ["orders"]}, orders={}, ledger={})
-    assert rig.run("apply").code == 0
-    settings = rig.settings("shop")
-    assert settings["mesh"] == rig.mesh
+def test_a_service_with_its_secret_does_what_the_file_says_and_no_more(policy_file: PolicyFile) -> None:
+    policy_file.write(shop={"calls": ["orders"]}, orders={}, ledger={})
+    assert policy_file.run("apply").code == 0
+    settings = policy_file.settings("shop")
+    assert settings["mesh"] == policy_file.mesh
     login, _, hosts = settings["brokerUrl"].partition("@")
     patient = "?socket_timeout=60&stack_timeout=60"
     with pika.BlockingConnection(
-        pika.URLParameters(f"{login}@{hosts.split(',')[0].partition('/')[0]}/{rig.mesh}{patient}")
+        pika.URLParameters(f"{login}@{hosts.split(',')[0].partition('/')[0]}/{policy_file.mesh}{patient}")
     ) as connection:
         channel = connection.channel()
         channel.confirm_delivery()
         with pytest.raises(pika.exceptions.UnroutableError):  # it may, but nobody listens yet
-            channel.basic_publish(CALLS, f"orders-{rig.mesh}.v1.call", b"", mandatory=True)
+            channel.basic_publish(CALLS, f"orders-{policy_file.mesh}.v1.call", b"", mandatory=True)
         with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="ACCESS_REFUSED"):
-            channel.basic_publish(CALLS, f"ledger-{rig.mesh}.v1.call", b"", mandatory=True)
+            channel.basic_publish(CALLS, f"ledger-{policy_file.mesh}.v1.call", b"", mandatory=True)
     with redis.Redis.from_url(settings["registryUrl"]) as client:
-        assert client.exists(f"mq:{{{rig.mesh}:shop-{rig.mesh}}}:x") == 0
+        assert client.exists(f"mq:{{{policy_file.mesh}:shop-{policy_file.mesh}}}:x") == 0
         with pytest.raises(redis.exceptions.NoPermissionError):
-            client.set(f"mq:{{{rig.mesh}:ledger-{rig.mesh}}}:x", "1")
+            client.set(f"mq:{{{policy_file.mesh}:ledger-{policy_file.mesh}}}:x", "1")
 
 
-def test_passwords_that_are_renewed_under_load_cost_no_call(rig: Rig, tmp_path: Path) -> None:
+def test_passwords_that_are_renewed_under_load_cost_no_call(policy_file: PolicyFile, tmp_path: Path) -> None:
     """As docs/deploying.md has it: first each Secret, which a kubelet replaces in the pod, then the servers."""
-    rig.write(shop={"calls": ["orders"]}, orders={})
-    assert rig.run("apply").code == 0
-    put_policies(rig.redis_url, rig.mesh, Policy(f"orders-{rig.mesh}", allow=frozenset({f"shop-{rig.mesh}"})))
+    policy_file.write(shop={"calls": ["orders"]}, orders={})
+    assert policy_file.run("apply").code == 0
+    put_policies(
+        policy_file.redis_url,
+        policy_file.mesh,
+        Policy(f"orders-{policy_file.mesh}", allow=frozenset({f"shop-{policy_file.mesh}"})),
+    )
     files = {service: tmp_path / f"{service}.yaml" for service in ("shop", "orders")}
 
     def hand_out(secret: str) -> None:
         for service, file in files.items():
             renewed = tmp_path / "renewed"
-            renewed.write_text(json.dumps(rig.settings(service, secret)))
+            renewed.write_text(json.dumps(policy_file.settings(service, secret)))
             renewed.replace(file)
 
     hand_out(SECRET)
     with mesh("", "", tmp_path / "mesh") as found, ThreadPoolExecutor(1) as threads:
-        shop, orders = (found.pod(f"{service}-{rig.mesh}", config=str(file)).sidecar for service, file in files.items())
+        shop, orders = (
+            found.pod(f"{service}-{policy_file.mesh}", config=str(file)).sidecar for service, file in files.items()
+        )
         for sidecar in (shop, orders):
             sidecar.wait_ready()
         shop.wait(lambda: shop.call(orders.service).status == 200, "the first call")
@@ -177,66 +185,66 @@ def test_passwords_that_are_renewed_under_load_cost_no_call(rig: Rig, tmp_path: 
             some_more()
             hand_out(f"{NEW_SECRET},{SECRET}")
             some_more()
-            assert rig.run("apply", secret=f"{NEW_SECRET},{SECRET}").code == 0
+            assert policy_file.run("apply", secret=f"{NEW_SECRET},{SECRET}").code == 0
             some_more()
-            assert rig.run("apply", secret=NEW_SECRET).code == 0
+            assert policy_file.run("apply", secret=NEW_SECRET).code == 0
             some_more()
         finally:
             over.set()
         calling.result(PATIENCE)
         assert set(answers) == {200}
 
-        close_connections(rig)
+        close_connections(policy_file)
         assert [shop.call(orders.service).status for _ in range(20)] == [200] * 20
         for sidecar in (shop, orders):
             sidecar.wait_ready()
             assert "refuses the user" not in sidecar.output
 
 
-def close_connections(rig: Rig) -> None:
+def close_connections(policy_file: PolicyFile) -> None:
     """As servers that restart do. The management API knows of a connection some seconds after it was made."""
-    management = rig.cluster.management
+    management = policy_file.cluster.management
 
     def listed() -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = management.request("GET", f"vhosts/{rig.mesh}/connections")
+        found: list[dict[str, Any]] = management.request("GET", f"vhosts/{policy_file.mesh}/connections")
         return found if len(found) >= 4 else []  # two of each sidecar
 
     wait_for(lambda: bool(listed()), PATIENCE, "the management API to know the connections")
     for connection in listed():
         management.request("DELETE", f"connections/{quote(connection['name'], safe='')}")
-    with redis.Redis.from_url(rig.redis_url) as admin:
+    with redis.Redis.from_url(policy_file.redis_url) as admin:
         for service in ("shop", "orders"):
-            assert admin.execute_command("CLIENT", "KILL", "USER", f"{rig.mesh}.{service}-{rig.mesh}")
+            assert admin.execute_command("CLIENT", "KILL", "USER", f"{policy_file.mesh}.{service}-{policy_file.mesh}")
 
 
-def test_an_administrator_with_the_name_of_a_user_is_not_locked_out(rig: Rig) -> None:
+def test_an_administrator_with_the_name_of_a_user_is_not_locked_out(policy_file: PolicyFile) -> None:
     """As the chart's RabbitMQ has it, whose administrator is the user of the control API."""
-    rig.write(orders={})
-    name, management = f"orders-{rig.mesh}", rig.cluster.management
+    policy_file.write(orders={})
+    name, management = f"orders-{policy_file.mesh}", policy_file.cluster.management
     management.request("PUT", f"users/{name}", {"password": "x", "tags": "administrator"})
     host, port = management.addresses[0]
     environment = {
         "MESHQ_BROKER_URL": f"amqp://{name}:x@{host}",
         "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
-        "MESHQ_REGISTRY_URL": rig.redis_url,
+        "MESHQ_REGISTRY_URL": policy_file.redis_url,
         "MESHQ_CONTROL_SECRET": SECRET,
     }
     for command in ("apply", "diff"):
-        done = CliRunner(env=environment).invoke(app, ["policy", command, str(rig.file)])
+        done = CliRunner(env=environment).invoke(app, ["policy", command, str(policy_file.file)])
         assert done.exit_code == 0, done.output
 
 
-def test_an_administrator_who_is_none_is_told_so(rig: Rig) -> None:
-    rig.write(orders={})
-    rig.cluster.management.create_vhost(rig.mesh, rig.cluster.user)
-    rig.cluster.management.create_user(f"nobody-{rig.mesh}", "x")
-    host, port = rig.cluster.management.addresses[0]
+def test_an_administrator_who_is_none_is_told_so(policy_file: PolicyFile) -> None:
+    policy_file.write(orders={})
+    policy_file.cluster.management.create_vhost(policy_file.mesh, policy_file.cluster.user)
+    policy_file.cluster.management.create_user(f"nobody-{policy_file.mesh}", "x")
+    host, port = policy_file.cluster.management.addresses[0]
     environment = {
-        "MESHQ_BROKER_URL": f"amqp://nobody-{rig.mesh}:x@{host}",
+        "MESHQ_BROKER_URL": f"amqp://nobody-{policy_file.mesh}:x@{host}",
         "MESHQ_MANAGEMENT_URL": f"http://{host}:{port}",
-        "MESHQ_REGISTRY_URL": rig.redis_url,
+        "MESHQ_REGISTRY_URL": policy_file.redis_url,
         "MESHQ_CONTROL_SECRET": SECRET,
     }
-    done = CliRunner(env=environment).invoke(app, ["policy", "diff", str(rig.file)])
+    done = CliRunner(env=environment).invoke(app, ["policy", "diff", str(policy_file.file)])
     assert done.exit_code == 69
     assert "refuses the user; set MESHQ_MANAGEMENT_URL" in done.stderr

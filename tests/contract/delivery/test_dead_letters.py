@@ -29,7 +29,7 @@ from meshq.core.topology import Topology
 from meshq.messaging.handover import Handover
 from meshq.messaging.sender import Denials
 from meshq.ports import Broker, Delivery, Publication, Published, QueueStats
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually, published
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 
 ORDERS, BILLING = "orders.v2", "billing.v1"
 WORK = topology.work_queue(ORDERS)
@@ -65,8 +65,8 @@ class Desk(NamedTuple):
         return [int(row["id"], 16) for row in (await self.dead.rows(topic, wanted)).rows]
 
 
-async def desk(rig: BrokerRig, *declared: Topology) -> Desk:
-    client = await rig.connect()
+async def desk(backend: BrokerBackend, *declared: Topology) -> Desk:
+    client = await backend.connect()
     for each in (topology.service(ORDERS), *declared):
         await client.declare(each)
     clock = SystemClock()
@@ -106,8 +106,8 @@ REASONS = (
 )  # fmt: skip
 
 
-async def test_what_sidecars_gave_up_is_listed_by_its_reasons(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_what_sidecars_gave_up_is_listed_by_its_reasons(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, *(letter(number, reason) for number, reason in enumerate(REASONS)))
     found = await at.dead.rows(ORDERS, ALL)
     assert ([row["reason"] for row in found.rows], found.more) == (list(REASONS), 0)
@@ -122,17 +122,17 @@ async def test_what_sidecars_gave_up_is_listed_by_its_reasons(rig: BrokerRig) ->
 
 
 @pytest.mark.long
-async def test_looking_a_hundred_times_loses_nothing(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_looking_a_hundred_times_loses_nothing(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, *(letter(number) for number in range(40)))
     for _ in range(100):
         assert await at.ids(wanted=LetterFilter(limit=40)) == list(range(40))
     assert await at.ids() == list(range(40))
 
 
-async def test_looking_four_at_once_loses_nothing(rig: BrokerRig) -> None:
+async def test_looking_four_at_once_loses_nothing(backend: BrokerBackend) -> None:
     """Each in a process of its own: for a moment what one holds the others do not see, and then all is there again."""
-    desks = [await desk(rig) for _ in range(4)]
+    desks = [await desk(backend) for _ in range(4)]
     await there(desks[0].client, *(letter(number) for number in range(100)))
 
     async def look(at: Desk) -> None:
@@ -145,14 +145,14 @@ async def test_looking_four_at_once_loses_nothing(rig: BrokerRig) -> None:
         assert sorted(await at.ids()) == list(range(100))
 
 
-async def test_those_who_look_through_one_control_api_all_see_everything(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_those_who_look_through_one_control_api_all_see_everything(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, *(letter(number) for number in range(50)))
     assert await asyncio.gather(*(at.ids() for _ in range(8))) == [list(range(50))] * 8
 
 
-async def test_a_limit_says_how_many_more_there_are(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_a_limit_says_how_many_more_there_are(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, *(letter(number) for number in range(60)))
     found = await at.dead.rows(ORDERS, LetterFilter(limit=25))
     assert ([int(row["id"], 16) for row in found.rows], found.more) == (list(range(25)), 35)
@@ -162,8 +162,8 @@ async def test_a_limit_says_how_many_more_there_are(rig: BrokerRig) -> None:
     assert (len(found.rows), found.more) == (60, 0)
 
 
-async def test_one_is_shown_whole(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_one_is_shown_whole(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     body = b"x" * 100_000
     await there(at.client, letter(1, body=body, headers=[(b"X-Trace", b"7")]), letter(2))
     (shown,) = (await at.dead.show(ORDERS, LetterFilter(frozenset([f"{1:032x}"])), whole=True)).rows
@@ -171,8 +171,8 @@ async def test_one_is_shown_whole(rig: BrokerRig) -> None:
     assert (shown["headers"], shown["body"], shown["size"]) == ([["X-Trace", "7"]], body.decode(), 100_000)
 
 
-async def test_of_large_ones_a_part_is_looked_at_and_the_rest_counted(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_of_large_ones_a_part_is_looked_at_and_the_rest_counted(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     for start in (0, 100):  # the window of what is not confirmed holds 64 MiB
         await there(at.client, *(letter(start + number, body=b"x" * 400_000) for number in range(100)))
     found = await at.dead.rows(ORDERS, ALL)
@@ -182,16 +182,16 @@ async def test_of_large_ones_a_part_is_looked_at_and_the_rest_counted(rig: Broke
     assert len(dropped.letters) + len((await at.dead.rows(ORDERS, ALL)).rows) == 200
 
 
-async def test_a_topic_that_nobody_knows_is_said_with_those_there_are(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_a_topic_that_nobody_knows_is_said_with_those_there_are(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     with pytest.raises(Refused, match=r"no dead letters of order\.v2; topics known: billing\.v1, orders\.v2"):
         await at.dead.rows("order.v2", ALL)
     with pytest.raises(Refused, match=r"'orders' is not a topic such as orders\.v2; lost stands for"):
         await at.dead.rows("orders", ALL)
 
 
-async def test_without_a_connection_it_is_said(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_without_a_connection_it_is_said(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await at.client.close()
     with pytest.raises(Unreachable):
         await at.dead.rows(ORDERS, ALL)
@@ -200,8 +200,8 @@ async def test_without_a_connection_it_is_said(rig: BrokerRig) -> None:
 # --- bringing back ------------------------------------------------------------------------------------------------------------
 
 
-async def test_back_to_the_queue_that_it_came_from(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_back_to_the_queue_that_it_came_from(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     inbox = Recorder[Delivery]()
     at.client.subscribe(WORK, 10, inbox)
     await there(at.client, *(letter(number, attempt=4, misses=3) for number in range(3)))
@@ -216,8 +216,8 @@ async def test_back_to_the_queue_that_it_came_from(rig: BrokerRig) -> None:
     assert await at.ids() == []
 
 
-async def test_to_another_address(rig: BrokerRig) -> None:
-    at = await desk(rig, topology.service(BILLING))
+async def test_to_another_address(backend: BrokerBackend) -> None:
+    at = await desk(backend, topology.service(BILLING))
     inbox = Recorder[Delivery]()
     at.client.subscribe(topology.work_queue(BILLING), 10, inbox)
     await there(at.client, letter(1), letter(2))
@@ -228,8 +228,8 @@ async def test_to_another_address(rig: BrokerRig) -> None:
     assert await at.ids() == [2]
 
 
-async def test_what_no_queue_takes_stays(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_what_no_queue_takes_stays(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, letter(1))
     changed = await at.dead.replay(ORDERS, ALL, parse_address("billing@7"))
     assert [(each["outcome"], each["detail"]) for each in changed.letters] == [
@@ -241,10 +241,10 @@ async def test_what_no_queue_takes_stays(rig: BrokerRig) -> None:
     assert await at.ids() == [1]
 
 
-async def test_an_event_goes_back_to_the_one_subscription_that_could_not_handle_it(rig: BrokerRig) -> None:
+async def test_an_event_goes_back_to_the_one_subscription_that_could_not_handle_it(backend: BrokerBackend) -> None:
     shared = topology.shared()
     first, second = (topology.subscription(ORDERS, name, "payments.settled.v1") for name in ("one", "two"))
-    at = await desk(rig, shared, first, second)
+    at = await desk(backend, shared, first, second)
     one, two = Recorder[Delivery](), Recorder[Delivery]()
     at.client.subscribe("meshq.orders.v2.on.one", 10, one)
     at.client.subscribe("meshq.orders.v2.on.two", 10, two)
@@ -257,8 +257,8 @@ async def test_an_event_goes_back_to_the_one_subscription_that_could_not_handle_
     assert [each.body for each in await two.count(1)] == [b"for both"]
 
 
-async def test_an_event_whose_subscription_is_gone_stays(rig: BrokerRig) -> None:
-    at = await desk(rig, topology.shared())
+async def test_an_event_whose_subscription_is_gone_stays(backend: BrokerBackend) -> None:
+    at = await desk(backend, topology.shared())
     await there(at.client, letter(1, queue="meshq.orders.v2.on.one", event="payments.settled.v1"))
     changed = await at.dead.replay(ORDERS, ALL, None)
     assert [(each["outcome"], each["detail"]) for each in changed.letters] == [
@@ -267,8 +267,8 @@ async def test_an_event_whose_subscription_is_gone_stays(rig: BrokerRig) -> None
     assert await at.ids() == [1]
 
 
-async def test_the_loop_guard(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_the_loop_guard(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, letter(1, replays=MAX_REPLAYS), letter(2, replays=MAX_REPLAYS - 1))
     changed = await at.dead.replay(ORDERS, ALL, None)
     assert [each["outcome"] for each in changed.letters] == ["kept", "replayed"]
@@ -278,8 +278,8 @@ async def test_the_loop_guard(rig: BrokerRig) -> None:
     assert await at.ids() == []
 
 
-async def test_what_dies_again_is_a_new_dead_letter(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_what_dies_again_is_a_new_dead_letter(backend: BrokerBackend) -> None:
+    at = await desk(backend)
 
     def give_up(delivery: Delivery) -> None:
         (again,) = requests([delivery])
@@ -299,8 +299,8 @@ async def test_what_dies_again_is_a_new_dead_letter(rig: BrokerRig) -> None:
     assert shown["replays"] == 3
 
 
-async def test_a_thousand_are_brought_back_and_each_once(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_a_thousand_are_brought_back_and_each_once(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, *(letter(number) for number in range(1000)))
     changed = await at.dead.replay(ORDERS, ALL, None)
     assert [each["outcome"] for each in changed.letters] == ["replayed"] * 1000
@@ -316,19 +316,19 @@ async def test_a_thousand_are_brought_back_and_each_once(rig: BrokerRig) -> None
     assert await at.ids() == []
 
 
-async def test_a_connection_that_is_lost_meanwhile_loses_no_letter(rig: BrokerRig) -> None:
+async def test_a_connection_that_is_lost_meanwhile_loses_no_letter(backend: BrokerBackend) -> None:
     """What was confirmed and could not be taken out any more may come twice; nothing comes never."""
-    at = await desk(rig)
+    at = await desk(backend)
     await there(at.client, *(letter(number) for number in range(300)))
     replaying = asyncio.ensure_future(at.dead.replay(ORDERS, ALL, None))
-    other = await desk(rig)
+    other = await desk(backend)
 
     async def begun() -> bool:
         figures = await other.client.stats([WORK])
         return bool(figures and figures[0].ready) or replaying.done()
 
     await eventually(begun)
-    await rig.cut(at.client)
+    await backend.cut(at.client)
     with suppress(Unreachable):
         await replaying
     inbox = Recorder[Delivery]()
@@ -344,8 +344,8 @@ async def test_a_connection_that_is_lost_meanwhile_loses_no_letter(rig: BrokerRi
 # --- dropping -----------------------------------------------------------------------------------------------------------------
 
 
-async def test_dropped_by_reason_and_by_id(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_dropped_by_reason_and_by_id(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, letter(1), letter(2, dead.ATTEMPTS), letter(3), letter(4))
     changed = await at.dead.drop(ORDERS, LetterFilter(reason=dead.ATTEMPTS))
     assert [(each["outcome"], each["queue"]) for each in changed.letters] == [("dropped", None)]
@@ -355,9 +355,9 @@ async def test_dropped_by_reason_and_by_id(rig: BrokerRig) -> None:
     assert await at.ids() == [1, 4]
 
 
-async def test_of_many_those_that_were_meant_go_and_no_others(rig: BrokerRig) -> None:
+async def test_of_many_those_that_were_meant_go_and_no_others(backend: BrokerBackend) -> None:
     """A channel keeps acknowledgements back that a queue has no room for, and forgets them when it closes."""
-    at = await desk(rig)
+    at = await desk(backend)
     await there(at.client, *(letter(n, dead.ATTEMPTS if n % 2 else dead.REJECTED) for n in range(400)))
     assert len((await at.dead.drop(ORDERS, LetterFilter(reason=dead.REJECTED))).letters) == 200
     assert await at.ids() == list(range(1, 400, 2))
@@ -365,8 +365,8 @@ async def test_of_many_those_that_were_meant_go_and_no_others(rig: BrokerRig) ->
     assert await at.ids() == list(range(201, 400, 2))
 
 
-async def test_a_dry_run_says_what_would_be_and_changes_nothing(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_a_dry_run_says_what_would_be_and_changes_nothing(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, letter(1), letter(2, replays=MAX_REPLAYS))
     replayed = await at.dead.replay(ORDERS, ALL, None, dry_run=True)
     assert [(each["outcome"], each["queue"]) for each in replayed.letters] == [("replayed", WORK), ("kept", None)]
@@ -376,8 +376,8 @@ async def test_a_dry_run_says_what_would_be_and_changes_nothing(rig: BrokerRig) 
     assert [figures.ready for figures in await at.client.stats([WORK])] == [0]
 
 
-async def test_a_short_id_that_stands_for_several_is_refused(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_a_short_id_that_stands_for_several_is_refused(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     await there(at.client, letter(1), letter(2))
     with pytest.raises(Refused, match="begin with 000000000000"):
         await at.dead.drop(ORDERS, LetterFilter(frozenset(["0" * 12])))
@@ -387,8 +387,8 @@ async def test_a_short_id_that_stands_for_several_is_refused(rig: BrokerRig) -> 
 # --- what the broker gives up ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_message_that_kills_whoever_has_it_is_dead_by_the_brokers_limit(rig: BrokerRig) -> None:
-    at = await desk(rig)
+async def test_a_message_that_kills_whoever_has_it_is_dead_by_the_brokers_limit(backend: BrokerBackend) -> None:
+    at = await desk(backend)
     seen = Recorder[Delivery]()
 
     def give_back(delivery: Delivery) -> None:
@@ -419,8 +419,8 @@ async def test_a_message_that_kills_whoever_has_it_is_dead_by_the_brokers_limit(
     assert came.reply_to == "shop.results"
 
 
-async def test_an_answer_whose_queue_was_gone_comes_back_to_its_caller(rig: BrokerRig) -> None:
-    at = await desk(rig, topology.shared())
+async def test_an_answer_whose_queue_was_gone_comes_back_to_its_caller(backend: BrokerBackend) -> None:
+    at = await desk(backend, topology.shared())
     answer = Response("r1", 200, [], b"done", "billing/1.0.0/host-b")
     key = topology.delay_key(1, topology.results_queue("orders"))
     await there(at.client, Publication(topology.DELAY, key, encode_response(answer), "r1", "result"))
@@ -441,9 +441,11 @@ async def test_an_answer_whose_queue_was_gone_comes_back_to_its_caller(rig: Brok
     assert await lost() == []
 
 
-async def test_a_hundred_retries_of_a_queue_that_was_deleted_are_found_and_hold_up_nobody(rig: BrokerRig) -> None:
+async def test_a_hundred_retries_of_a_queue_that_was_deleted_are_found_and_hold_up_nobody(
+    backend: BrokerBackend,
+) -> None:
     billing = topology.work_queue(BILLING)
-    at = await desk(rig, topology.shared(), topology.service(BILLING))
+    at = await desk(backend, topology.shared(), topology.service(BILLING))
     others = Recorder[Delivery]()
     at.client.subscribe(billing, 200, others)
 
@@ -455,7 +457,7 @@ async def test_a_hundred_retries_of_a_queue_that_was_deleted_are_found_and_hold_
 
     work = Topology(queues=tuple(queue for queue in topology.service(ORDERS).queues if queue.name == WORK))
 
-    another = await rig.connect()
+    another = await backend.connect()
 
     async def deleted() -> bool:
         await another.withdraw(work)
@@ -477,7 +479,7 @@ async def test_a_hundred_retries_of_a_queue_that_was_deleted_are_found_and_hold_
     assert set(await at.ids(None)) == set(range(100))
     stays = await at.dead.replay(ORDERS, ALL, None)
     assert {each["detail"] for each in stays.letters} == {f"its queue {WORK} does not exist"}
-    again = await desk(rig)
+    again = await desk(backend)
     inbox = Recorder[Delivery]()
     again.client.subscribe(WORK, 200, inbox)
     assert {each["outcome"] for each in (await again.dead.replay(ORDERS, ALL, None)).letters} == {"replayed"}
@@ -486,8 +488,10 @@ async def test_a_hundred_retries_of_a_queue_that_was_deleted_are_found_and_hold_
     assert await again.ids(None) == []
 
 
-async def test_a_delayed_event_that_nobody_subscribes_to_any_more_is_found_under_its_topic(rig: BrokerRig) -> None:
-    at = await desk(rig, topology.shared())
+async def test_a_delayed_event_that_nobody_subscribes_to_any_more_is_found_under_its_topic(
+    backend: BrokerBackend,
+) -> None:
+    at = await desk(backend, topology.shared())
     event = topology.event_key("payments.settled.v1", 3)
     key = topology.delay_key(1, topology.delayed_event(event))
     made = request(1, event="payments.settled.v1", target=b"/")

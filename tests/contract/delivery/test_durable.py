@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from tests.support.backends.receiver import TOPIC, Receiver
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.store import EmbeddedStore
@@ -18,8 +19,7 @@ from meshq.core.names import parse_version
 from meshq.core.policy import RetryPolicy
 from meshq.ports import Broker, Delivery, Publication, Published
 from meshq_sidecar.inbound.received import Identity, Source
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually, published
-from tests.support.rigs.receiver import TOPIC, Receiver
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 
 SENDER = "checkout"
 WORK, DEAD = topology.work_queue(TOPIC), topology.dead_queue(TOPIC)
@@ -93,8 +93,8 @@ class Node:
 class Mesh:
     """Instances of `orders` over one broker, and a sender. `answer` is what the app says."""
 
-    def __init__(self, rig: BrokerRig) -> None:
-        self.rig = rig
+    def __init__(self, backend: BrokerBackend) -> None:
+        self.backend = backend
         self.clock = SystemClock()
         self.store = EmbeddedStore(self.clock)
         self.answer: Callable[[Handled], HttpResponse | Failed] = lambda handled: HttpResponse(200, [], b"done")
@@ -105,7 +105,7 @@ class Mesh:
         self._nodes: list[Node] = []
 
     async def open(self) -> None:
-        self.checkout = await self.rig.connect()
+        self.checkout = await self.backend.connect()
         await self.checkout.declare(topology.shared() + topology.results(SENDER))
         self.checkout.subscribe(topology.results_queue(SENDER), 100, self._on_result)
 
@@ -116,7 +116,7 @@ class Mesh:
         retry: RetryPolicy = RETRY,
         prefetch: int = 20,
     ) -> Node:
-        broker = await self.rig.connect()
+        broker = await self.backend.connect()
         await broker.declare(topology.shared() + topology.service(TOPIC, ordered=True) + topology.results("orders"))
         node = Node(self, broker, name, retry, prefetch)
         self._nodes.append(node)
@@ -172,8 +172,8 @@ class Mesh:
 
 
 @asynccontextmanager
-async def mesh_over(rig: BrokerRig) -> AsyncIterator[Mesh]:
-    mesh = Mesh(rig)
+async def mesh_over(backend: BrokerBackend) -> AsyncIterator[Mesh]:
+    mesh = Mesh(backend)
     await mesh.open()
     try:
         yield mesh
@@ -192,8 +192,8 @@ def failing(times: int, status: int = 500) -> Callable[[Handled], HttpResponse |
     return answer
 
 
-async def test_a_message_that_fails_comes_back_after_its_delay_as_it_was(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_a_message_that_fails_comes_back_after_its_delay_as_it_was(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         seen: list[Any] = []
         node = await mesh.node("i-1", retry=RetryPolicy(3, (1.0,)))
         take = node.work.on_request
@@ -216,8 +216,10 @@ async def test_a_message_that_fails_comes_back_after_its_delay_as_it_was(rig: Br
 
 
 @pytest.mark.parametrize("status", [500, None])
-async def test_a_poison_message_is_dead_after_exactly_the_attempts_set(rig: BrokerRig, status: int | None) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_a_poison_message_is_dead_after_exactly_the_attempts_set(
+    backend: BrokerBackend, status: int | None
+) -> None:
+    async with mesh_over(backend) as mesh:
         await mesh.node("i-1", retry=RetryPolicy(5, (0.0,)))
         outcome = Failed(Failure.BROKEN, "why") if status is None else HttpResponse(status, [], b"boom")
         mesh.answer = lambda handled: outcome
@@ -230,8 +232,8 @@ async def test_a_poison_message_is_dead_after_exactly_the_attempts_set(rig: Brok
         await mesh.nothing_left()
 
 
-async def test_a_message_that_is_wrong_is_dead_at_once(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_a_message_that_is_wrong_is_dead_at_once(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         await mesh.node("i-1")
         mesh.answer = lambda handled: HttpResponse(422, [], b"no such customer")
         await mesh.send(SENT)
@@ -242,9 +244,9 @@ async def test_a_message_that_is_wrong_is_dead_at_once(rig: BrokerRig) -> None:
         await mesh.nothing_left()
 
 
-async def test_pauses_burn_no_attempt_however_often(rig: BrokerRig) -> None:
+async def test_pauses_burn_no_attempt_however_often(backend: BrokerBackend) -> None:
     """Before RabbitMQ 4.3 the broker counts each return toward its own limit of 50."""
-    async with mesh_over(rig) as mesh:
+    async with mesh_over(backend) as mesh:
         node = await mesh.node("i-1")
         mesh.seconds = 0.01
 
@@ -264,21 +266,21 @@ async def test_pauses_burn_no_attempt_however_often(rig: BrokerRig) -> None:
         await mesh.nothing_left()
 
 
-async def test_what_runs_when_the_connection_is_lost_runs_once(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_what_runs_when_the_connection_is_lost_runs_once(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         node = await mesh.node("i-1")
         mesh.seconds = 1.0
         await mesh.send(*(SENT._replace(id=f"m{n}") for n in range(30)))
         await mesh.handled.count(8)
-        await rig.cut(node.broker)
+        await backend.cut(node.broker)
         await mesh.results.count(30)
         idents = [handled.ident for handled in mesh.handled.seen]
         assert sorted(idents) == sorted({f"m{n}" for n in range(30)}), "the one process had all of them"
         await mesh.nothing_left()
 
 
-async def test_what_one_instance_gives_back_another_takes(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_what_one_instance_gives_back_another_takes(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         one = await mesh.node("i-1")
         mesh.seconds = 0.2
         await mesh.send(*(SENT._replace(id=f"m{n}") for n in range(20)))
@@ -306,9 +308,9 @@ def by_key(handled: list[Handled]) -> dict[str, list[int]]:
     return found
 
 
-async def test_each_key_is_in_order_while_instances_give_it_to_each_other(rig: BrokerRig) -> None:
+async def test_each_key_is_in_order_while_instances_give_it_to_each_other(backend: BrokerBackend) -> None:
     """Promise 6: each message once, in its place, although every hand-over returns what had been fetched."""
-    async with mesh_over(rig) as mesh:
+    async with mesh_over(backend) as mesh:
         mesh.seconds = 0.005
         one, two = await mesh.node("i-1", ORDERED), await mesh.node("i-2", ORDERED)
         two.work.queues.pause()
@@ -323,15 +325,15 @@ async def test_each_key_is_in_order_while_instances_give_it_to_each_other(rig: B
         await mesh.nothing_left(ORDERED)
 
 
-async def test_each_key_is_in_order_when_instances_are_lost(rig: BrokerRig) -> None:
+async def test_each_key_is_in_order_when_instances_are_lost(backend: BrokerBackend) -> None:
     """What ran when its connection was lost may run twice; nothing is left out, and nothing comes before its time."""
-    async with mesh_over(rig) as mesh:
+    async with mesh_over(backend) as mesh:
         mesh.seconds = 0.005
         nodes = [await mesh.node("i-1", ORDERED), await mesh.node("i-2", ORDERED)]
         await mesh.send(*in_order(60))
         for number in range(4):
             await mesh.handled.count(len(mesh.handled.seen) + 9)
-            await rig.cut(nodes[number % 2].broker)
+            await backend.cut(nodes[number % 2].broker)
         await mesh.results.until(lambda seen: len({result.id for result in seen}) == 180)
         for key, numbers in by_key(mesh.handled.seen).items():
             assert set(numbers) == set(range(60))
@@ -343,8 +345,8 @@ async def test_each_key_is_in_order_when_instances_are_lost(rig: BrokerRig) -> N
         await mesh.nothing_left(ORDERED)
 
 
-async def test_order_holds_through_retries_and_a_hand_over_in_the_middle_of_them(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_order_holds_through_retries_and_a_hand_over_in_the_middle_of_them(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         retry = RetryPolicy(5, (0.3,))
         one, _ = await mesh.node("i-1", ORDERED, retry=retry), await mesh.node("i-2", ORDERED, retry=retry)
         mesh.answer = lambda handled: HttpResponse(
@@ -362,8 +364,8 @@ async def test_order_holds_through_retries_and_a_hand_over_in_the_middle_of_them
         await mesh.nothing_left(ORDERED)
 
 
-async def test_a_poison_message_lets_the_next_of_its_key_go_on(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_a_poison_message_lets_the_next_of_its_key_go_on(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         await mesh.node("i-1", ORDERED)
         mesh.answer = lambda handled: HttpResponse(500 if handled.ident == f"{KEYS[0]}-1" else 200, [])
         await mesh.send(*in_order(3))

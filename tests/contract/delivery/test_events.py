@@ -10,7 +10,7 @@ from meshq.core.http import Failed, Failure, HttpResponse, header
 from meshq.core.message import DeadLetter, decode
 from meshq.core.topology import dead_queue, subscription_queue
 from meshq.ports import Delivery, Publication, Published
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually
 from tests.contract.delivery.event_rigs import OK, Member, Mesh, Posted, numbers, subscription
 
 SETTLED = "payments.settled"
@@ -25,8 +25,8 @@ async def publish_numbers(publisher: Member, count: int, start: int = 0, event: 
 # --- one event ------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_event_arrives_as_it_was_published(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_event_arrives_as_it_was_published(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         await mesh.member("shop", "shop-a", subscription())
         payments = await mesh.member("payments", "payments-a")
         response = await payments.publish(
@@ -58,16 +58,16 @@ async def test_an_event_arrives_as_it_was_published(rig: BrokerRig) -> None:
         assert posted.headers["traceparent"].startswith("00-")
 
 
-async def test_an_event_without_a_body_arrives_without_one(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_event_without_a_body_arrives_without_one(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         member = await mesh.member("shop", "shop-a", subscription())
         await member.publish(SETTLED, None)
         (posted,) = await mesh.posted.count(1)
         assert posted.body is None
 
 
-async def test_an_event_that_nobody_subscribes_to_is_accepted_and_counted(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_event_that_nobody_subscribes_to_is_accepted_and_counted(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await mesh.member("payments", "payments-a")
         response = await payments.publish("payments.refunded@7")
         assert response.status == 202
@@ -76,8 +76,8 @@ async def test_an_event_that_nobody_subscribes_to_is_accepted_and_counted(rig: B
         assert payments.metrics.events["event_unrouted"] == 1
 
 
-async def test_each_subscribing_service_gets_its_own(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_each_subscribing_service_gets_its_own(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         await mesh.member("shop", "shop-a", subscription(), subscription("again", path="/again"))
         await mesh.member("mail", "mail-a", subscription(path="/mail"))
         payments = await mesh.member("payments", "payments-a")
@@ -90,8 +90,8 @@ async def test_each_subscribing_service_gets_its_own(rig: BrokerRig) -> None:
         }
 
 
-async def test_an_event_goes_to_the_subscribers_of_its_major(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_event_goes_to_the_subscribers_of_its_major(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         await mesh.member("shop", "shop-a", subscription("one", path="/1"), subscription("two", f"{SETTLED}@2", "/2"))
         payments = await mesh.member("payments", "payments-a")
         await payments.publish(f"{SETTLED}@2")
@@ -103,8 +103,8 @@ async def test_an_event_goes_to_the_subscribers_of_its_major(rig: BrokerRig) -> 
         }
 
 
-async def test_a_pattern_takes_what_it_says(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_pattern_takes_what_it_says(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         await mesh.member(
             "shop", "shop-a", subscription("any", "payments.*", "/any"), subscription("all", "payments.**", "/all")
         )
@@ -121,8 +121,8 @@ async def test_a_pattern_takes_what_it_says(rig: BrokerRig) -> None:
         }
 
 
-async def test_a_filter_narrows_a_subscription(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_filter_narrows_a_subscription(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription(filter={"CE-Type": "paid in full", "X-Shop": "berlin"}))
         for number, (kind, town) in enumerate(
             [("paid", "berlin"), ("paid%20in%20full", "paris"), ("paid%20in%20full", "berlin")]
@@ -145,8 +145,8 @@ async def _empty(member: Member, *queues: str) -> bool:
 # --- when the app fails ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_failed_event_is_tried_again_and_only_by_who_failed(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_failed_event_is_tried_again_and_only_by_who_failed(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         await mesh.member("mail", "mail-a", subscription(path="/mail"))
         shop.app.answer = lambda posted: (
@@ -158,8 +158,8 @@ async def test_a_failed_event_is_tried_again_and_only_by_who_failed(rig: BrokerR
         assert attempts == [("/mail", "1"), ("/on/settled", "1"), ("/on/settled", "2")]
 
 
-async def test_an_event_that_is_wrong_is_dead_with_its_reason(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_event_that_is_wrong_is_dead_with_its_reason(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         shop.app.answer = lambda _: HttpResponse(422, [], b"no such order")
         await shop.publish(SETTLED, b"the event")
@@ -173,8 +173,8 @@ async def test_an_event_that_is_wrong_is_dead_with_its_reason(rig: BrokerRig) ->
         delivery.ack()
 
 
-async def test_an_app_that_is_not_there_burns_no_attempt(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_app_that_is_not_there_burns_no_attempt(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         refused = [Failed(Failure.REFUSED, "the test says so")]
         shop.app.answer = lambda _: refused.pop() if refused else OK
@@ -186,8 +186,8 @@ async def test_an_app_that_is_not_there_burns_no_attempt(rig: BrokerRig) -> None
 # --- what a publisher can ask for -----------------------------------------------------------------------------------------
 
 
-async def test_a_delayed_event_reaches_all_its_subscribers_when_it_is_due(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_delayed_event_reaches_all_its_subscribers_when_it_is_due(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription(), subscription("each", path="/each", mode="broadcast"))
         await mesh.member("mail", "mail-a", subscription("sorted", "payments.*", "/mail", mode="ordered"))
         assert (await shop.publish(SETTLED, b"1", meshq_delay="2s", meshq_key="a")).status == 202
@@ -200,8 +200,8 @@ async def test_a_delayed_event_reaches_all_its_subscribers_when_it_is_due(rig: B
         assert by_path == {"/on/settled": [3, 2, 1], "/each": [3, 2, 1], "/mail": [3, 2, 1]}
 
 
-async def test_fields_that_make_no_sense_are_refused(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_fields_that_make_no_sense_are_refused(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         member = await mesh.member("shop", "shop-a", subscription())
         refusals = {
             "meshq-delay": "soon",
@@ -227,8 +227,8 @@ async def test_fields_that_make_no_sense_are_refused(rig: BrokerRig) -> None:
         assert numbers(await mesh.posted.count(1)) == [7], "nothing else was published"
 
 
-async def test_an_event_whose_deadline_passes_in_the_queue_is_dead(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_event_whose_deadline_passes_in_the_queue_is_dead(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         shop.work.queues.pause()
         soon = shop.clock.mesh_ms() + 50
@@ -249,8 +249,8 @@ async def _passed(member: Member, mesh_ms: int) -> bool:
     return member.clock.mesh_ms() > mesh_ms
 
 
-async def test_an_idempotency_key_is_handled_once_by_each_subscription(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_an_idempotency_key_is_handled_once_by_each_subscription(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         await mesh.member("mail", "mail-a", subscription(path="/mail"))
         for _ in range(3):
@@ -269,8 +269,8 @@ async def test_an_idempotency_key_is_handled_once_by_each_subscription(rig: Brok
 # --- batches --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_batch_is_published_event_by_event(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_batch_is_published_event_by_event(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         events = [
             {
@@ -301,8 +301,8 @@ async def test_a_batch_is_published_event_by_event(rig: BrokerRig) -> None:
         assert one.items() >= expected.items()
 
 
-async def test_the_answer_to_a_batch_tells_each_fate(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_the_answer_to_a_batch_tells_each_fate(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         response = await shop.publish_batch(SETTLED, [{"data": 1}, {"time": "now"}, 5])
         assert response.status == 202
@@ -319,8 +319,8 @@ async def test_the_answer_to_a_batch_tells_each_fate(rig: BrokerRig) -> None:
         assert json.loads((await shop.publish_batch(SETTLED, [])).body)["events"] == []
 
 
-async def test_a_batch_of_which_nothing_is_accepted_has_the_status_of_the_first_refusal(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_batch_of_which_nothing_is_accepted_has_the_status_of_the_first_refusal(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         response = await shop.publish_batch(SETTLED, [{"id": ""}, 5])
         assert (response.status, header(response.headers, b"content-type")) == (400, b"application/problem+json")
@@ -335,8 +335,8 @@ async def test_a_batch_of_which_nothing_is_accepted_has_the_status_of_the_first_
         assert strange.status == 400
 
 
-async def test_a_batch_with_an_idempotency_key_can_be_sent_again(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_batch_with_an_idempotency_key_can_be_sent_again(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         for _ in range(2):
             await shop.publish_batch(SETTLED, [{"data": n} for n in range(3)], idempotency_key="b-1")
@@ -344,8 +344,8 @@ async def test_a_batch_with_an_idempotency_key_can_be_sent_again(rig: BrokerRig)
         assert sorted(numbers(mesh.posted.seen)) == [0, 1, 2]
 
 
-async def test_a_batch_with_a_key_keeps_its_order_when_one_is_refused_for_a_moment(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_batch_with_a_key_keeps_its_order_when_one_is_refused_for_a_moment(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription("sorted", mode="ordered"))
         publish, refused = shop.broker.publish, list[Publication]()
 
@@ -361,8 +361,8 @@ async def test_a_batch_with_a_key_keeps_its_order_when_one_is_refused_for_a_mome
         assert numbers(await mesh.posted.count(5)) == [0, 1, 2, 3, 4]
 
 
-async def test_one_event_in_the_structured_mode(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_one_event_in_the_structured_mode(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         body = json.dumps(
             {"specversion": "1.0", "id": "1", "source": "/s", "type": "t", "data_base64": "AAEC"}
@@ -378,8 +378,8 @@ async def test_one_event_in_the_structured_mode(rig: BrokerRig) -> None:
 # --- who gets it ----------------------------------------------------------------------------------------------------------
 
 
-async def test_shared_goes_to_one_instance_each(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_shared_goes_to_one_instance_each(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         first = await mesh.member("shop", "shop-a", subscription())
         await mesh.member("shop", "shop-b", subscription())
         await publish_numbers(first, 40)
@@ -389,8 +389,8 @@ async def test_shared_goes_to_one_instance_each(rig: BrokerRig) -> None:
         assert {each.instance for each in posted} == {"shop-a", "shop-b"}
 
 
-async def test_what_comes_while_nobody_is_there_waits(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_what_comes_while_nobody_is_there_waits(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         await (await mesh.member("shop", "shop-a", subscription())).die()
         payments = await mesh.member("payments", "payments-a")
         await publish_numbers(payments, 3)
@@ -398,8 +398,8 @@ async def test_what_comes_while_nobody_is_there_waits(rig: BrokerRig) -> None:
         assert sorted(numbers(await mesh.posted.count(3))) == [0, 1, 2]
 
 
-async def test_broadcast_goes_to_every_instance_that_is_connected(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_broadcast_goes_to_every_instance_that_is_connected(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         each = subscription("each", mode="broadcast")
         first = await mesh.member("shop", "shop-a", each)
         gone = await mesh.member("shop", "shop-b", each)
@@ -412,8 +412,8 @@ async def test_broadcast_goes_to_every_instance_that_is_connected(rig: BrokerRig
         assert [(p.instance, p.body) for p in posted[4:]] == [("shop-a", b"2")]
 
 
-async def test_broadcast_hands_an_event_with_a_key_once_to_every_instance(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_broadcast_hands_an_event_with_a_key_once_to_every_instance(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         each = subscription("each", mode="broadcast")
         first, _ = [await mesh.member("shop", f"shop-{n}", each) for n in "ab"]
         for _ in range(2):
@@ -428,8 +428,8 @@ async def test_broadcast_hands_an_event_with_a_key_once_to_every_instance(rig: B
         ]
 
 
-async def test_a_failed_broadcast_comes_again_to_the_one_that_failed(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_failed_broadcast_comes_again_to_the_one_that_failed(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         each = subscription("each", mode="broadcast")
         failing = await mesh.member("shop", "shop-a", each)
         await mesh.member("shop", "shop-b", each)
@@ -443,8 +443,8 @@ async def test_a_failed_broadcast_comes_again_to_the_one_that_failed(rig: Broker
         ]
 
 
-async def test_ordered_keeps_the_order_of_each_key_over_instances_and_failures(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_ordered_keeps_the_order_of_each_key_over_instances_and_failures(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         ordered = subscription("sorted", mode="ordered")
         first, second = [await mesh.member("shop", f"shop-{n}", ordered) for n in "ab"]
         failed: set[str] = set()
@@ -468,8 +468,8 @@ async def test_ordered_keeps_the_order_of_each_key_over_instances_and_failures(r
             assert seen == wanted, key
 
 
-async def test_exclusive_has_one_instance_until_it_dies(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_exclusive_has_one_instance_until_it_dies(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         only = subscription("only", mode="exclusive")
         first = await mesh.member("shop", "shop-a", only)
         await publish_numbers(first, 1)

@@ -33,14 +33,14 @@ from meshq.ports import Delivery, Publication, Published
 from meshq.scaling.sampling import Observation, Sampling
 from meshq.scaling.workloads import topics
 from meshq_sidecar.subscriptions.subscriptions import Conflict
-from tests.contract.broker.backends import RabbitRig, Recorder, eventually, published, silent
+from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, published, silent
 from tests.contract.delivery.event_rigs import OK, Member, Mesh, Posted, numbers
 from tests.support.servers.rabbitmq import Cluster
 
 QUORUM = {"x-queue-type": "quorum"}
 
 
-class Rabbit(RabbitRig):
+class Rabbit(RabbitBackend):
     """A virtual host with a shop that has never heard of meshq."""
 
     def __init__(self, cluster: Cluster, vhost: str) -> None:

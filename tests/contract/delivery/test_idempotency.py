@@ -12,7 +12,7 @@ from meshq.core.message import Request
 from meshq.ports import Store
 from meshq_sidecar.inbound.idempotency import Answer, Handle, OncePerKey, Token, Verdict
 from tests.contract.broker.backends import Recorder, eventually
-from tests.contract.store.backends import StoreRig
+from tests.contract.store.backends import StoreBackend
 from tests.support.fakes.doubles import Counted
 from tests.support.servers.redis import RedisServer
 
@@ -50,7 +50,7 @@ class Instance:
         self.once.finish(token, response, lambda: self.answers(response))
 
 
-async def test_five_deliveries_of_one_key_are_handled_once_and_answered_alike(stores: StoreRig) -> None:
+async def test_five_deliveries_of_one_key_are_handled_once_and_answered_alike(stores: StoreBackend) -> None:
     instances = [Instance(await stores.connect(), f"i-{n}") for n in range(3)]
     for n in range(5):
         instances[n % 3].take(PAY._replace(id=f"m{n}"))
@@ -63,7 +63,7 @@ async def test_five_deliveries_of_one_key_are_handled_once_and_answered_alike(st
         await instance.once.close()
 
 
-async def test_many_keys_at_once_are_each_handled_once(stores: StoreRig) -> None:
+async def test_many_keys_at_once_are_each_handled_once(stores: StoreBackend) -> None:
     instances = [Instance(await stores.connect(), f"i-{n}") for n in range(3)]
     for n in range(120):
         key = b"%d" % (n % 40)

@@ -14,7 +14,7 @@ from meshq.core.topology import subscription_queue
 from meshq.tasks import Tasks
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.subscriptions.leftovers import APP_AGAIN_MS, Leftovers
-from tests.contract.broker.backends import BrokerRig, eventually, silent
+from tests.contract.broker.backends import BrokerBackend, eventually, silent
 from tests.contract.delivery.event_rigs import Member, Mesh, subscription
 from tests.support.fakes.exchange import OneExchange
 from tests.support.registries import EmbeddedRegistryHub
@@ -26,8 +26,8 @@ RENAMED = subscription("paid")
 class Release:
     """A service whose instances end, and start with other subscriptions, while the registry's clock is turned."""
 
-    def __init__(self, rig: BrokerRig) -> None:
-        self.mesh = Mesh(rig)
+    def __init__(self, backend: BrokerBackend) -> None:
+        self.mesh = Mesh(backend)
         self.clock = ManualClock()
         self.registry = EmbeddedRegistryHub(self.clock)
         self.ready = True
@@ -61,8 +61,8 @@ async def unused(member: Member) -> bool:
     return [figures.consumers for figures in await member.broker.stats([QUEUE])] == [0]
 
 
-async def test_an_empty_one_is_taken_off_by_an_instance_that_is_ready(rig: BrokerRig) -> None:
-    release = Release(rig)
+async def test_an_empty_one_is_taken_off_by_an_instance_that_is_ready(backend: BrokerBackend) -> None:
+    release = Release(backend)
     async with release.mesh:
         new, leftovers = await release.renamed()
         await eventually(lambda: unused(new))
@@ -81,9 +81,9 @@ async def test_an_empty_one_is_taken_off_by_an_instance_that_is_ready(rig: Broke
 
 
 async def test_one_stays_while_the_broker_does_not_say_what_is_in_it(
-    rig: BrokerRig, monkeypatch: pytest.MonkeyPatch
+    backend: BrokerBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    release = Release(rig)
+    release = Release(backend)
     async with release.mesh:
         new, leftovers = await release.renamed()
         await eventually(lambda: unused(new))
@@ -94,8 +94,10 @@ async def test_one_stays_while_the_broker_does_not_say_what_is_in_it(
         assert await there(new)
 
 
-async def test_one_with_events_in_it_is_said_and_stays(rig: BrokerRig, caplog: pytest.LogCaptureFixture) -> None:
-    release = Release(rig)
+async def test_one_with_events_in_it_is_said_and_stays(
+    backend: BrokerBackend, caplog: pytest.LogCaptureFixture
+) -> None:
+    release = Release(backend)
     async with release.mesh:
         new, leftovers = await release.renamed()
         await new.publish("payments.settled")
@@ -117,8 +119,8 @@ async def delete(member: Member, leftovers: Leftovers) -> dict[str, Any]:
     return {"status": answer.status, **(json.loads(answer.body) if answer.body else {})}
 
 
-async def test_an_app_takes_off_what_an_earlier_one_left(rig: BrokerRig) -> None:
-    release = Release(rig)
+async def test_an_app_takes_off_what_an_earlier_one_left(backend: BrokerBackend) -> None:
+    release = Release(backend)
     async with release.mesh:
         new, leftovers = await release.renamed()
         assert (await delete(new, leftovers))["status"] == 404, "an instance may have it"
@@ -129,8 +131,8 @@ async def test_an_app_takes_off_what_an_earlier_one_left(rig: BrokerRig) -> None
         assert (await delete(new, leftovers))["status"] == 404
 
 
-async def test_what_an_app_made_waits_longer_for_it(rig: BrokerRig) -> None:
-    release = Release(rig)
+async def test_what_an_app_made_waits_longer_for_it(backend: BrokerBackend) -> None:
+    release = Release(backend)
     async with release.mesh:
         old, leftovers = await release.start("shop-a")
         await old.subscriptions.put(subscription())
@@ -146,8 +148,8 @@ async def test_what_an_app_made_waits_longer_for_it(rig: BrokerRig) -> None:
         assert not await there(new)
 
 
-async def test_an_app_on_the_sdk_gets_what_its_earlier_release_left(rig: BrokerRig) -> None:
-    release = Release(rig)
+async def test_an_app_on_the_sdk_gets_what_its_earlier_release_left(backend: BrokerBackend) -> None:
+    release = Release(backend)
     async with release.mesh:
         old, leftovers = await release.start("shop-a")
         await old.subscriptions.put(replace(subscription(), path="/.meshq/on/settled"))
@@ -175,16 +177,16 @@ async def test_an_app_on_the_sdk_gets_what_its_earlier_release_left(rig: BrokerR
         await eventually(taken_off)
 
 
-async def test_what_an_app_deletes_is_forgotten_at_once(rig: BrokerRig) -> None:
-    release = Release(rig)
+async def test_what_an_app_deletes_is_forgotten_at_once(backend: BrokerBackend) -> None:
+    release = Release(backend)
     async with release.mesh:
         shop, leftovers = await release.start("shop-a", subscription(), RENAMED)
         assert (await delete(shop, leftovers))["status"] == 204
         assert release.known() == ["paid"]
 
 
-async def test_one_with_the_same_name_gets_only_its_new_events(rig: BrokerRig) -> None:
-    release = Release(rig)
+async def test_one_with_the_same_name_gets_only_its_new_events(backend: BrokerBackend) -> None:
+    release = Release(backend)
     async with release.mesh:
         old, _ = await release.start("shop-a", subscription())
         new, leftovers = await release.start("shop-b", subscription(event="payments.refunded"))

@@ -9,7 +9,7 @@ import pytest
 from meshq.core.topology import log_queue, subscription_queue
 from meshq.core.units import show_timestamp
 from meshq_sidecar.subscriptions import replay
-from tests.contract.broker.backends import BrokerRig, eventually
+from tests.contract.broker.backends import BrokerBackend, eventually
 from tests.contract.delivery.event_rigs import Member, Mesh, numbers, subscription
 from tests.contract.delivery.test_events import publish_numbers
 from tests.contract.delivery.test_subscriptions import ask, put, shown
@@ -26,8 +26,8 @@ async def logged(member: Member, count: int) -> bool:
     return (figures.ready or 0) >= count
 
 
-async def test_a_replay_gets_what_was_logged_before_it_and_what_comes_after(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_replay_gets_what_was_logged_before_it_and_what_comes_after(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 20, x_shop="berlin", meshq_key="a")
         await mesh.member("shop", "shop-a", subscription("again", path="/again", mode="replay"))
@@ -47,8 +47,8 @@ async def test_a_replay_gets_what_was_logged_before_it_and_what_comes_after(rig:
         assert first.headers.get("meshq-caller", first.headers.get("meshq-caller-claimed")) == "payments"
 
 
-async def test_a_new_replay_gets_once_more_what_an_earlier_one_had_of_a_key(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_new_replay_gets_once_more_what_an_earlier_one_had_of_a_key(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         for _ in range(2):  # the second is the same event
             await payments.publish(SETTLED, b"0", idempotency_key="k")
@@ -61,8 +61,8 @@ async def test_a_new_replay_gets_once_more_what_an_earlier_one_had_of_a_key(rig:
         assert sorted(numbers(await mesh.posted.count(4))) == [0, 0, 1, 1]
 
 
-async def test_a_replay_may_begin_with_what_is_next(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_replay_may_begin_with_what_is_next(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 3)
         shop = await mesh.member("shop", "shop-a")
@@ -82,16 +82,16 @@ async def copies(member: Member, name: str = "again") -> bool:
     return bool(found["replay"] == "copies")
 
 
-async def test_a_replay_may_begin_at_a_number(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_replay_may_begin_at_a_number(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 10)
         await mesh.member("shop", "shop-a", subscription("again", path="/again", mode="replay", start=7))
         assert sorted(numbers(await mesh.posted.count(3))) == [7, 8, 9]
 
 
-async def test_a_replay_may_begin_at_a_time(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_replay_may_begin_at_a_time(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 3)
         await mesh.member("shop", "old", subscription("old", path="/old", mode="replay", start="2020-01-01T00:00:00Z"))
@@ -109,8 +109,8 @@ async def _at(member: Member, seconds: int) -> bool:
     return member.clock.mesh_ms() >= seconds * 1000
 
 
-async def test_a_filter_narrows_a_replay(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_filter_narrows_a_replay(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         for number in range(6):
             await publish_numbers(payments, 1, number, x_shop="berlin" if number % 2 else "paris")
@@ -118,8 +118,8 @@ async def test_a_filter_narrows_a_replay(rig: BrokerRig) -> None:
         assert sorted(numbers(await mesh.posted.count(3))) == [1, 3, 5]
 
 
-async def test_a_log_that_is_not_there_yet_is_waited_for(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_log_that_is_not_there_yet_is_waited_for(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription("again", mode="replay"))
         await eventually(lambda: _waits_for_log(shop))
         assert shop.broker.state.fault == "", "it is no fault of this service"
@@ -133,8 +133,8 @@ async def _waits_for_log(member: Member) -> bool:
     return "MESHQ_LOG_EVENTS" in found.get("replay", "")
 
 
-async def test_instances_share_a_replay_and_one_copies(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_instances_share_a_replay_and_one_copies(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 40)
         members = [await mesh.member("shop", f"shop-{n}", subscription("again", mode="replay")) for n in "ab"]
@@ -148,9 +148,9 @@ async def _one_copies(members: list[Member]) -> bool:
     return doing == {"copies", "another instance copies"}
 
 
-async def test_how_far_a_log_was_copied_is_told(rig: BrokerRig) -> None:
+async def test_how_far_a_log_was_copied_is_told(backend: BrokerBackend) -> None:
     log = log_queue("payments.settled.v1")
-    async with Mesh(rig) as mesh:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 3)
         await eventually(lambda: logged(payments, 3))
@@ -167,8 +167,8 @@ async def _told(member: Member, copied: dict[str, int]) -> bool:
     return copied in member.copied
 
 
-async def test_another_goes_on_where_the_first_stopped(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_another_goes_on_where_the_first_stopped(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         first = await mesh.member("shop", "shop-a", subscription("again", mode="replay"))
         await publish_numbers(payments, 10)
@@ -188,9 +188,9 @@ async def _remembered(member: Member, offset: int) -> bool:
     )
 
 
-async def test_what_is_logged_while_nobody_copies_is_not_missed(rig: BrokerRig) -> None:
+async def test_what_is_logged_while_nobody_copies_is_not_missed(backend: BrokerBackend) -> None:
     """Also where nothing was copied yet, so that there is no number to go on from."""
-    async with Mesh(rig) as mesh:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         following = subscription("again", mode="replay", start="next")
         first = await mesh.member("shop", "shop-a", following)
@@ -201,10 +201,10 @@ async def test_what_is_logged_while_nobody_copies_is_not_missed(rig: BrokerRig) 
         assert sorted(numbers(await mesh.posted.count(3))) == [0, 1, 2]
 
 
-async def test_another_takes_over_from_one_that_died(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_another_takes_over_from_one_that_died(backend: BrokerBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replay, "LEASE", 0.6)
     monkeypatch.setattr(replay, "RENEW_EVERY", 0.2)
-    async with Mesh(rig) as mesh:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         first = await mesh.member("shop", "shop-a", subscription("again", mode="replay"))
         second = await mesh.member("shop", "shop-b", subscription("again", mode="replay"))
@@ -218,18 +218,18 @@ async def test_another_takes_over_from_one_that_died(rig: BrokerRig, monkeypatch
         assert await copies(other)
 
 
-async def test_a_lost_connection_loses_nothing_of_a_replay(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_lost_connection_loses_nothing_of_a_replay(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         shop = await mesh.member("shop", "shop-a", subscription("again", mode="replay"))
         for start in range(0, 300, 100):
             await asyncio.gather(*(publish_numbers(payments, 1, start=start + n) for n in range(100)))
-            await rig.cut(shop.broker)
+            await backend.cut(shop.broker)
         await mesh.posted.until(lambda seen: set(numbers(seen)) == set(range(300)))
 
 
-async def test_a_replay_that_is_deleted_and_made_again_begins_again(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_replay_that_is_deleted_and_made_again_begins_again(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 5)
         shop = await mesh.member("shop", "shop-a")
@@ -245,8 +245,8 @@ async def _all_acknowledged(member: Member) -> bool:
     return await _remembered(member, 5)
 
 
-async def test_a_replay_that_is_changed_begins_where_it_says(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_replay_that_is_changed_begins_where_it_says(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         payments = await publisher(mesh)
         await publish_numbers(payments, 5)
         shop = await mesh.member("shop", "shop-a")

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import pytest
+from tests.support.backends.receiver import Receiver
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.store import EmbeddedStore
@@ -22,9 +23,8 @@ from meshq.messaging.sender import Backlog, Sender
 from meshq.ports import Broker, Delivery
 from meshq.tasks import Tasks
 from meshq_sidecar.inbound.received import Identity, Source
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually
 from tests.support.fakes.doubles import Counted, caller
-from tests.support.rigs.receiver import Receiver
 
 MAJORS = (1, 2, 3)
 CALLS = 5000
@@ -63,8 +63,8 @@ class App:
 class Mesh:
     """`checkout`, which calls, and three versions of `orders`, each with an instance that is ready unless the test says else."""
 
-    def __init__(self, rig: BrokerRig) -> None:
-        self._rig = rig
+    def __init__(self, backend: BrokerBackend) -> None:
+        self._rig = backend
         self.clock = SystemClock()
         self.metrics = Counted()
         self.tasks = Tasks()
@@ -178,8 +178,8 @@ class Mesh:
 
 
 @asynccontextmanager
-async def mesh_over(rig: BrokerRig) -> AsyncIterator[Mesh]:
-    mesh = Mesh(rig)
+async def mesh_over(backend: BrokerBackend) -> AsyncIterator[Mesh]:
+    mesh = Mesh(backend)
     await mesh.open()
     try:
         yield mesh
@@ -188,8 +188,8 @@ async def mesh_over(rig: BrokerRig) -> AsyncIterator[Mesh]:
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["waited", "durable"])
-async def test_weights_changed_in_the_middle_of_many_calls(rig: BrokerRig, durable: bool) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_weights_changed_in_the_middle_of_many_calls(backend: BrokerBackend, durable: bool) -> None:
+    async with mesh_over(backend) as mesh:
         mesh.set_policy(weights={"1": 90, "2": 10})
 
         def change(number: int) -> None:
@@ -210,8 +210,8 @@ async def test_weights_changed_in_the_middle_of_many_calls(rig: BrokerRig, durab
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["waited", "durable"])
-async def test_copies_arrive_and_their_answers_do_not(rig: BrokerRig, durable: bool) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_copies_arrive_and_their_answers_do_not(backend: BrokerBackend, durable: bool) -> None:
+    async with mesh_over(backend) as mesh:
         mesh.set_policy(weights={"1": 1}, mirror={"to": "3", "percent": 100})
         mesh.status[3] = 418
         statuses = await mesh.calls(300, durable)
@@ -229,8 +229,8 @@ async def test_copies_arrive_and_their_answers_do_not(rig: BrokerRig, durable: b
             assert {result.id for result in results} == originals.keys()
 
 
-async def test_a_part_is_copied(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_a_part_is_copied(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         mesh.set_policy(weights={"1": 1}, mirror={"to": "3", "percent": 20})
         await mesh.calls(2000, durable=False)
         copies = mesh.metrics.events["mirrored"]
@@ -239,8 +239,8 @@ async def test_a_part_is_copied(rig: BrokerRig) -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["waited", "durable"])
-async def test_a_copy_for_a_version_that_is_gone_changes_nothing(rig: BrokerRig, durable: bool) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_a_copy_for_a_version_that_is_gone_changes_nothing(backend: BrokerBackend, durable: bool) -> None:
+    async with mesh_over(backend) as mesh:
         await mesh.stop(3)
         mesh.set_policy(weights={"1": 1}, mirror={"to": "3", "percent": 100})
         statuses = await mesh.calls(100, durable)
@@ -250,8 +250,8 @@ async def test_a_copy_for_a_version_that_is_gone_changes_nothing(rig: BrokerRig,
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["waited", "durable"])
-async def test_where_nobody_is_ready(rig: BrokerRig, durable: bool) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_where_nobody_is_ready(backend: BrokerBackend, durable: bool) -> None:
+    async with mesh_over(backend) as mesh:
         good = 202 if durable else 200
         mesh.set_policy(without=(2,), weights={"2": 1}, fallback=["1"], deprecated={"1": {"sunset": "2027-01-31"}})
         response = await mesh.ask(durable=durable)
@@ -271,8 +271,8 @@ async def test_where_nobody_is_ready(rig: BrokerRig, durable: bool) -> None:
         assert [each.major for each in await mesh.handled.count(2)] == [1, 2]
 
 
-async def test_the_timeout_of_the_policy_ends_a_call_that_nobody_takes(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_the_timeout_of_the_policy_ends_a_call_that_nobody_takes(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         await mesh.stop(2)
         mesh.set_policy(weights={"2": 1}, timeout="300ms")
         began = mesh.clock.monotonic()
@@ -281,8 +281,8 @@ async def test_the_timeout_of_the_policy_ends_a_call_that_nobody_takes(rig: Brok
         assert 0.3 <= mesh.clock.monotonic() - began < 10
 
 
-async def test_the_backlog_limit_of_the_policy(rig: BrokerRig) -> None:
-    async with mesh_over(rig) as mesh:
+async def test_the_backlog_limit_of_the_policy(backend: BrokerBackend) -> None:
+    async with mesh_over(backend) as mesh:
         await mesh.stop(2)
         mesh.set_policy(weights={"2": 1}, backlogLimit=3)
         for _ in range(3):

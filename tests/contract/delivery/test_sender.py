@@ -20,7 +20,7 @@ from meshq.messaging.handover import Handover
 from meshq.messaging.sender import Sender
 from meshq.ports import Broker, Delivery, Publication
 from meshq.tasks import Tasks
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually
 from tests.support.fakes.doubles import Counted, Pictured
 
 ONE = parse_version("1.0.0")
@@ -31,11 +31,11 @@ OK = Response("", 200, [], b"done", "orders/1.0.0/i")
 class World:
     """Somebody who sends, and what comes to `orders.v1`, which takes keys; `stock.v1` takes none."""
 
-    def __init__(self, rig: BrokerRig, broker: Broker, orders: Broker) -> None:
-        self.rig, self.broker, self.orders = rig, broker, orders
+    def __init__(self, backend: BrokerBackend, broker: Broker, orders: Broker) -> None:
+        self.backend, self.broker, self.orders = backend, broker, orders
         clock, metrics = SystemClock(), Counted()
         self.tasks = Tasks()
-        # The rig's clients are one user, so nothing is proved here; tests/unit has that.
+        # The backend's clients are one user, so nothing is proved here; tests/unit has that.
         sender = Sender("checkout", "c-1", broker, Pictured(PICTURE), clock, metrics)
         self.handover = Handover(broker, clock, sender.denials)
         self.caller = Caller(sender, self.handover, self.tasks, has_app=True)
@@ -43,9 +43,9 @@ class World:
         self.arrived = Recorder[tuple[Delivery, Request]]()
 
     @classmethod
-    async def make(cls, rig: BrokerRig) -> Self:
-        broker, orders = rig.client(), await rig.connect()
-        world = cls(rig, broker, orders)
+    async def make(cls, backend: BrokerBackend) -> Self:
+        broker, orders = backend.client(), await backend.connect()
+        world = cls(backend, broker, orders)
         await orders.declare(
             topology.shared() + topology.service("orders.v1", ordered=True) + topology.service("stock.v1")
         )
@@ -73,8 +73,8 @@ class World:
 
 
 @asynccontextmanager
-async def sending(rig: BrokerRig) -> AsyncIterator[World]:
-    world = await World.make(rig)
+async def sending(backend: BrokerBackend) -> AsyncIterator[World]:
+    world = await World.make(backend)
     yield world
     await world.tasks.close()
 
@@ -89,8 +89,8 @@ def ident(response: HttpResponse) -> str:
     return str(json.loads(response.body)["id"])
 
 
-async def test_accepted_is_what_the_queue_has(rig: BrokerRig) -> None:
-    async with sending(rig) as world:
+async def test_accepted_is_what_the_queue_has(backend: BrokerBackend) -> None:
+    async with sending(backend) as world:
         for _ in range(50):
             world.send()
         ids = [ident(response) for response in await world.answers.count(50)]
@@ -104,8 +104,8 @@ async def test_accepted_is_what_the_queue_has(rig: BrokerRig) -> None:
         assert (delivery.message_id, delivery.reply_to) == (request.id, "checkout.results")
 
 
-async def test_a_key_goes_to_its_own_queue(rig: BrokerRig) -> None:
-    async with sending(rig) as world:
+async def test_a_key_goes_to_its_own_queue(backend: BrokerBackend) -> None:
+    async with sending(backend) as world:
         world.consume()
         world.send(key="customer-7")
         await world.answers.count(1)
@@ -115,24 +115,24 @@ async def test_a_key_goes_to_its_own_queue(rig: BrokerRig) -> None:
 
 
 @pytest.mark.parametrize("delay", [0, 1])
-async def test_a_key_to_a_service_that_takes_none(rig: BrokerRig, delay: int) -> None:
-    async with sending(rig) as world:
+async def test_a_key_to_a_service_that_takes_none(backend: BrokerBackend, delay: int) -> None:
+    async with sending(backend) as world:
         world.send("stock@1", key="customer-7", durable=Durable(delay))
         (response,) = await world.answers.count(1)
         assert (code(response), b"MESHQ_ORDERED" in response.body) == ("bad-header", True)
 
 
 @pytest.mark.parametrize(("address", "expected"), [("nobody@1", "unknown-service"), ("orders@7", "no-such-version")])
-async def test_what_no_queue_takes(rig: BrokerRig, address: str, expected: str) -> None:
-    async with sending(rig) as world:
+async def test_what_no_queue_takes(backend: BrokerBackend, address: str, expected: str) -> None:
+    async with sending(backend) as world:
         world.send(address)
         (response,) = await world.answers.count(1)
         assert code(response) == expected
 
 
 @pytest.mark.parametrize("key", ["", "customer-7"])
-async def test_a_delayed_one_comes_later(rig: BrokerRig, key: str) -> None:
-    async with sending(rig) as world:
+async def test_a_delayed_one_comes_later(backend: BrokerBackend, key: str) -> None:
+    async with sending(backend) as world:
         world.consume()
         clock = SystemClock()
         since = clock.monotonic()
@@ -145,8 +145,8 @@ async def test_a_delayed_one_comes_later(rig: BrokerRig, key: str) -> None:
         assert second[0].reply_to == "checkout.results", "the way through the delay levels changes nothing"
 
 
-async def test_a_waited_call_with_a_key(rig: BrokerRig) -> None:
-    async with sending(rig) as world:
+async def test_a_waited_call_with_a_key(backend: BrokerBackend) -> None:
+    async with sending(backend) as world:
         world.consume()
         call = Call(parse_address("orders@1"), "POST", b"/a", [], b"body", 30_000, None, False, key="customer-7")
         world.caller.call(call, world.answers)
@@ -158,8 +158,8 @@ async def test_a_waited_call_with_a_key(rig: BrokerRig) -> None:
         assert code((await world.answers.count(2))[1]) == "bad-header"
 
 
-async def test_an_answer_in_time(rig: BrokerRig) -> None:
-    async with sending(rig) as world:
+async def test_an_answer_in_time(backend: BrokerBackend) -> None:
+    async with sending(backend) as world:
         world.consume()
         world.send(durable=Durable(wait=20))
         ((_, request),) = await world.arrived.count(1)
@@ -170,14 +170,14 @@ async def test_an_answer_in_time(rig: BrokerRig) -> None:
         assert header(response.headers, b"preference-applied") == b"respond-async, wait=20"
 
 
-async def test_with_the_connection_cut_nothing_accepted_is_lost(rig: BrokerRig) -> None:
-    async with sending(rig) as world:
+async def test_with_the_connection_cut_nothing_accepted_is_lost(backend: BrokerBackend) -> None:
+    async with sending(backend) as world:
         world.consume()
         for number in range(6):
             for _ in range(100):
                 world.send()
             if number % 2:
-                await rig.cut(world.broker)
+                await backend.cut(world.broker)
             await world.answers.count(100 * (number + 1))
         assert {response.status for response in world.answers.seen} == {202}
         ids = {ident(response) for response in world.answers.seen}
@@ -185,10 +185,10 @@ async def test_with_the_connection_cut_nothing_accepted_is_lost(rig: BrokerRig) 
         assert len(ids) == 600
 
 
-async def test_before_there_is_a_connection(rig: BrokerRig) -> None:
-    orders = await rig.connect()
+async def test_before_there_is_a_connection(backend: BrokerBackend) -> None:
+    orders = await backend.connect()
     await orders.declare(topology.shared() + topology.service("orders.v1"))
-    world = World(rig, rig.client(), orders)
+    world = World(backend, backend.client(), orders)
     world.send()
     assert not world.answers.seen
     await world.broker.open()
@@ -196,8 +196,8 @@ async def test_before_there_is_a_connection(rig: BrokerRig) -> None:
     await world.tasks.close()
 
 
-async def test_after_a_while_without_the_broker_it_is_unavailable(rig: BrokerRig) -> None:
-    world = World(rig, rig.client(), rig.client())
+async def test_after_a_while_without_the_broker_it_is_unavailable(backend: BrokerBackend) -> None:
+    world = World(backend, backend.client(), backend.client())
     world.send()
     (response,) = await world.answers.count(1)
     assert (code(response), header(response.headers, b"retry-after")) == ("unavailable", b"1")

@@ -13,7 +13,7 @@ from meshq.core.call import Durable
 from meshq.core.errors import Code, Problem
 from meshq.messaging.handover import Fate
 from meshq.ports import Publication
-from tests.contract.broker.backends import RabbitRig, Recorder
+from tests.contract.broker.backends import RabbitBackend, Recorder
 from tests.contract.delivery.test_sender import World, code
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.users import broker_users
@@ -22,7 +22,7 @@ SERVICES = {"checkout": {"calls": ["stock"], "publishes": ["payments.settled"]},
 
 
 class Rights(NamedTuple):
-    rig: RabbitRig
+    backend: RabbitBackend
     checkout: AmqpBroker
 
 
@@ -37,17 +37,17 @@ def rights(request: pytest.FixtureRequest) -> Iterator[Rights]:
     cluster: Cluster = request.getfixturevalue(request.param)
     vhost = cluster.new_vhost()
     url = cluster.url(vhost, *broker_users(cluster, vhost, SERVICES)["checkout"])
-    yield Rights(RabbitRig(cluster.url(vhost)), AmqpBroker(url, name="checkout", clock=SystemClock()))
+    yield Rights(RabbitBackend(cluster.url(vhost)), AmqpBroker(url, name="checkout", clock=SystemClock()))
     cluster.delete_vhost(vhost)
 
 
 async def test_what_may_not_be_sent_is_denied_and_the_rest_goes_on(rights: Rights) -> None:
-    rig, checkout = rights
-    orders = await rig.connect()
+    backend, checkout = rights
+    orders = await backend.connect()
     await orders.declare(topology.shared() + topology.service("orders.v1") + topology.service("stock.v1"))
     await checkout.open()
     try:
-        world = World(rig, checkout, orders)
+        world = World(backend, checkout, orders)
         for each in range(100):
             world.send("orders@1" if each == 50 else "stock@1")
         answers = await world.answers.count(100)
@@ -68,4 +68,4 @@ async def test_what_may_not_be_sent_is_denied_and_the_rest_goes_on(rights: Right
         await world.tasks.close()
     finally:
         await checkout.close()
-        await rig.close()
+        await backend.close()

@@ -14,7 +14,7 @@ from meshq.core.topology import call_destination, work_destination
 from meshq.ports import Publication, Published
 from meshq_sidecar.inbound.ended_majors import EndedMajors
 from meshq_sidecar.inbound.received import Identity
-from tests.contract.broker.backends import BrokerRig, eventually, published
+from tests.contract.broker.backends import BrokerBackend, eventually, published
 
 OLD, NEW = "orders.v1", "orders.v2"
 KINDS = (work_destination, ""), (call_destination, ""), (work_destination, "k")
@@ -40,8 +40,8 @@ def sent(ident: str, *, durable: bool, unversioned: bool, key: str = "") -> Publ
     return Publication(place.exchange, place.key, encode(request), ident, "call", topology.results_key("shop"))
 
 
-async def test_what_named_no_version_goes_to_the_current_major(rig: BrokerRig) -> None:
-    broker = await rig.connect()
+async def test_what_named_no_version_goes_to_the_current_major(backend: BrokerBackend) -> None:
+    broker = await backend.connect()
     await broker.declare(topology.shared() + topology.service(OLD, ordered=True) + topology.service(NEW, ordered=True))
     messages = [
         sent("stays", durable=True, unversioned=False),

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.backends.spool_rig import ORDERS, SHOP, WORK, Sidecar, all_came, first_of_each, inbox_of, work
 
 from meshq.core import dead, topology
 from meshq.core.message import DeadLetter, Request, decode, encode_request
 from meshq.core.topology import CALLS, EVENTS, Binding, Queue, Topology
 from meshq.ports import Broker, Delivery, Publication
 from meshq_sidecar.outbound import spooling
-from tests.contract.broker.backends import BrokerRig, Recorder, eventually
+from tests.contract.broker.backends import BrokerBackend, Recorder, eventually
 from tests.contract.broker.test_rabbitmq_only import Rabbit
-from tests.support.rigs.spool_rig import ORDERS, SHOP, WORK, Sidecar, all_came, first_of_each, inbox_of, work
 from tests.support.servers.rabbitmq import Cluster
 
 EXCHANGES = Topology(exchanges=topology.shared().exchanges)
@@ -27,19 +27,19 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spooling, "LONGEST_PAUSE", 0.1)
 
 
-async def receiver(rig: BrokerRig, *wanted: Topology) -> Broker:
-    client = await rig.connect()
+async def receiver(backend: BrokerBackend, *wanted: Topology) -> Broker:
+    client = await backend.connect()
     await client.declare(sum(wanted, EXCHANGES))
     assert client.state.fault == ""
     return client
 
 
 async def test_what_came_while_the_broker_was_away_arrives_in_order_when_it_is_back(
-    rig: BrokerRig, tmp_path: Path
+    backend: BrokerBackend, tmp_path: Path
 ) -> None:
-    orders = await receiver(rig, topology.service(ORDERS))
+    orders = await receiver(backend, topology.service(ORDERS))
     inbox = inbox_of(orders, WORK)
-    client = rig.client()  # not open yet: away
+    client = backend.client()  # not open yet: away
     await client.declare(EXCHANGES)
     sidecar = Sidecar(tmp_path / "spool", client)
     await sidecar.accept(*map(work, range(1200)))
@@ -51,10 +51,10 @@ async def test_what_came_while_the_broker_was_away_arrives_in_order_when_it_is_b
     assert sidecar.spool.waiting == 0
 
 
-async def test_the_next_process_goes_on_where_this_one_stopped(rig: BrokerRig, tmp_path: Path) -> None:
-    orders = await receiver(rig, topology.service(ORDERS))
+async def test_the_next_process_goes_on_where_this_one_stopped(backend: BrokerBackend, tmp_path: Path) -> None:
+    orders = await receiver(backend, topology.service(ORDERS))
     inbox = inbox_of(orders, WORK)
-    client = rig.client()
+    client = backend.client()
     await client.declare(EXCHANGES)
     first = Sidecar(tmp_path / "spool", client)
     await first.accept(*map(work, range(300)))
@@ -67,25 +67,25 @@ async def test_the_next_process_goes_on_where_this_one_stopped(rig: BrokerRig, t
 
 
 async def test_connections_that_break_on_the_way_lose_nothing_and_keep_the_order(
-    rig: BrokerRig, tmp_path: Path
+    backend: BrokerBackend, tmp_path: Path
 ) -> None:
-    orders = await receiver(rig, topology.service(ORDERS))
+    orders = await receiver(backend, topology.service(ORDERS))
     inbox = inbox_of(orders, WORK)
-    client = await receiver(rig)
+    client = await receiver(backend)
     sidecar = Sidecar(tmp_path / "spool", client)
     for begin in range(0, 3000, 600):
         await sidecar.accept(*map(work, range(begin, begin + 600)))
         await inbox.count(begin + 10)
-        await rig.cut(client)
+        await backend.cut(client)
     found = await all_came(inbox, 3000)
     assert first_of_each(found) == list(range(3000))
     await sidecar.empty()
     await sidecar.end()
 
 
-async def test_draining_waits_for_confirms(rig: BrokerRig, tmp_path: Path) -> None:
-    orders = await receiver(rig, topology.service(ORDERS))
-    client = await receiver(rig)
+async def test_draining_waits_for_confirms(backend: BrokerBackend, tmp_path: Path) -> None:
+    orders = await receiver(backend, topology.service(ORDERS))
+    client = await receiver(backend)
     sidecar = Sidecar(tmp_path / "spool", client)
     await sidecar.accept(*map(work, range(500)))
     await sidecar.end(20)
@@ -93,8 +93,8 @@ async def test_draining_waits_for_confirms(rig: BrokerRig, tmp_path: Path) -> No
     assert await all_came(inbox_of(orders, WORK), 500) == list(range(500))
 
 
-async def test_a_call_to_nobody_is_found_in_our_own_dead_letters(rig: BrokerRig, tmp_path: Path) -> None:
-    client = await receiver(rig, topology.service(ORDERS), topology.dead(SHOP))
+async def test_a_call_to_nobody_is_found_in_our_own_dead_letters(backend: BrokerBackend, tmp_path: Path) -> None:
+    client = await receiver(backend, topology.service(ORDERS), topology.dead(SHOP))
     sidecar = Sidecar(tmp_path / "spool", client)
     letters, inbox = inbox_of(client, DEAD_LETTERS), inbox_of(client, WORK)
     await sidecar.accept(work(0), work(1, "nobody.v1"), work(2, "nobody.v1"), work(3))
@@ -110,10 +110,10 @@ async def test_a_call_to_nobody_is_found_in_our_own_dead_letters(rig: BrokerRig,
 
 
 async def test_who_is_called_may_come_a_moment_later_than_the_broker(
-    rig: BrokerRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    backend: BrokerBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spooling, "PATIENCE", 100_000)
-    client = await receiver(rig, topology.dead(SHOP))
+    client = await receiver(backend, topology.dead(SHOP))
     sidecar = Sidecar(tmp_path / "spool", client)
     await sidecar.accept(work(0), work(1))
 
@@ -121,14 +121,14 @@ async def test_who_is_called_may_come_a_moment_later_than_the_broker(
         return "no queue takes it" in sidecar.forwarder.fault
 
     await eventually(refused)
-    orders = await receiver(rig, topology.service(ORDERS))
+    orders = await receiver(backend, topology.service(ORDERS))
     assert first_of_each(await all_came(inbox_of(orders, WORK), 2)) == [0, 1]
     await sidecar.empty()
     await sidecar.end()
 
 
-async def test_events_go_to_their_subscriptions_or_are_counted(rig: BrokerRig, tmp_path: Path) -> None:
-    client = await receiver(rig, topology.subscription(ORDERS, "paid", "paid.v1"))
+async def test_events_go_to_their_subscriptions_or_are_counted(backend: BrokerBackend, tmp_path: Path) -> None:
+    client = await receiver(backend, topology.subscription(ORDERS, "paid", "paid.v1"))
     sidecar = Sidecar(tmp_path / "spool", client)
     inbox = inbox_of(client, topology.subscription_queue(ORDERS, "paid"))
     await sidecar.accept(
@@ -141,10 +141,10 @@ async def test_events_go_to_their_subscriptions_or_are_counted(rig: BrokerRig, t
     await sidecar.end()
 
 
-async def test_a_delay_counts_from_when_it_is_forwarded(rig: BrokerRig, tmp_path: Path) -> None:
-    orders = await receiver(rig, topology.shared(), topology.service(ORDERS))
+async def test_a_delay_counts_from_when_it_is_forwarded(backend: BrokerBackend, tmp_path: Path) -> None:
+    orders = await receiver(backend, topology.shared(), topology.service(ORDERS))
     inbox = inbox_of(orders, WORK)
-    client = rig.client()
+    client = backend.client()
     await client.declare(EXCHANGES)
     sidecar = Sidecar(tmp_path / "spool", client)
     delayed = work(1)._replace(exchange=topology.DELAY, key=topology.delay_key(1, WORK))

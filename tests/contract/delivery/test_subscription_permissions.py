@@ -9,7 +9,7 @@ from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.http import header
-from tests.contract.broker.backends import RabbitRig, Recorder, eventually
+from tests.contract.broker.backends import RabbitBackend, Recorder, eventually
 from tests.contract.delivery.event_rigs import Member, Mesh, Posted, numbers
 from tests.contract.delivery.test_replays import copies
 from tests.contract.delivery.test_subscriptions import ask, shown
@@ -18,7 +18,7 @@ from tests.support.users import broker_users
 
 
 class Rights(NamedTuple):
-    rig: RabbitRig
+    backend: RabbitBackend
     shop: AmqpBroker
 
 
@@ -32,12 +32,12 @@ def rights(request: pytest.FixtureRequest) -> Iterator[Rights]:
     cluster: Cluster = request.getfixturevalue(request.param)
     vhost = cluster.new_vhost()
     url = cluster.url(vhost, *broker_users(cluster, vhost, {"shop": {"subscribes": ["payments.*"]}})["shop"])
-    yield Rights(RabbitRig(cluster.url(vhost)), AmqpBroker(url, name="shop", clock=SystemClock()))
+    yield Rights(RabbitBackend(cluster.url(vhost)), AmqpBroker(url, name="shop", clock=SystemClock()))
     cluster.delete_vhost(vhost)
 
 
 async def test_a_service_subscribes_to_what_it_may_read(rights: Rights) -> None:
-    async with Mesh(rights.rig) as mesh:
+    async with Mesh(rights.backend) as mesh:
         payments = await mesh.member("payments", "payments-a", log=("payments.settled",))
         posted = Recorder[Posted]()
         store = EmbeddedStore(SystemClock())

@@ -8,7 +8,7 @@ from meshq.core.topology import dead_queue, partition_queue, subscription_queue
 from meshq.tasks import Tasks
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.subscriptions.subscriptions import MAX_SUBSCRIPTIONS
-from tests.contract.broker.backends import BrokerRig, eventually
+from tests.contract.broker.backends import BrokerBackend, eventually
 from tests.contract.delivery.event_rigs import Member, Mesh, Posted, numbers, subscription
 from tests.support.fakes.exchange import OneExchange
 
@@ -38,8 +38,8 @@ async def exists(member: Member, queue: str) -> bool:
     return bool(await member.broker.stats([queue]))
 
 
-async def test_a_subscription_that_is_made_gets_what_is_published_from_then_on(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_a_subscription_that_is_made_gets_what_is_published_from_then_on(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a")
         response = await ask(shop, "PUT", "settled", SETTLED)
         assert (response.status, header(response.headers, b"location")) == (201, b"/v1/subscriptions/settled")
@@ -51,8 +51,8 @@ async def test_a_subscription_that_is_made_gets_what_is_published_from_then_on(r
         assert shown(await ask(shop, "GET")) == [made]
 
 
-async def test_making_it_again_changes_nothing(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_making_it_again_changes_nothing(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         assert await put(shop, "settled") == 200
         assert await put(shop, "settled", mode="shared", event="payments.settled") == 200
@@ -61,8 +61,8 @@ async def test_making_it_again_changes_nothing(rig: BrokerRig) -> None:
         assert len(shop.subscriptions) == 1
 
 
-async def test_one_that_is_changed_gets_other_events_on_another_path(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_one_that_is_changed_gets_other_events_on_another_path(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a")
         assert await put(shop, "settled") == 201
         assert await put(shop, "settled", event="payments.refunded", path="/on/refunded") == 200
@@ -78,8 +78,8 @@ async def gone(member: Member, queue: str) -> bool:
     return not await exists(member, queue)
 
 
-async def test_one_that_is_deleted_is_gone_from_the_broker(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_one_that_is_deleted_is_gone_from_the_broker(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription("other", "a.b", "/other"))
         for name, mode in {"settled": "shared", "sorted": "ordered", "each": "broadcast", "only": "exclusive"}.items():
             assert await put(shop, name, mode=mode) == 201
@@ -92,8 +92,8 @@ async def test_one_that_is_deleted_is_gone_from_the_broker(rig: BrokerRig) -> No
         assert [each["name"] for each in shown(await ask(shop, "GET"))] == ["other"]
 
 
-async def test_what_still_waits_is_kept_when_its_subscription_is_deleted(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_what_still_waits_is_kept_when_its_subscription_is_deleted(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         shop.work.queues.pause()
         for number in range(3):
@@ -105,8 +105,8 @@ async def test_what_still_waits_is_kept_when_its_subscription_is_deleted(rig: Br
         assert sorted(numbers(await mesh.posted.count(3))) == [0, 1, 2]
 
 
-async def test_its_mode_cannot_be_changed(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_its_mode_cannot_be_changed(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription())
         response = await ask(shop, "PUT", "settled", SETTLED | {"mode": "ordered"})
         assert response.status == 409
@@ -116,9 +116,9 @@ async def test_its_mode_cannot_be_changed(rig: BrokerRig) -> None:
         await mesh.posted.count(1)
 
 
-async def test_a_queue_of_another_mode_on_the_broker_is_a_conflict_too(rig: BrokerRig) -> None:
+async def test_a_queue_of_another_mode_on_the_broker_is_a_conflict_too(backend: BrokerBackend) -> None:
     """As an earlier version of the app left it."""
-    async with Mesh(rig) as mesh:
+    async with Mesh(backend) as mesh:
         await (await mesh.member("shop", "shop-a", subscription())).die()
         shop = await mesh.member("shop", "shop-b")
         response = await ask(shop, "PUT", "settled", SETTLED | {"mode": "exclusive"})
@@ -133,10 +133,10 @@ async def _well(member: Member) -> bool:
     return not member.broker.state.fault
 
 
-async def test_without_a_broker_it_is_pending_and_made_later(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_without_a_broker_it_is_pending_and_made_later(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a")
-        other = Member(rig.client(), shop.store, "shop", "shop-b", mesh.posted)
+        other = Member(backend.client(), shop.store, "shop", "shop-b", mesh.posted)
         response = await ask(other, "PUT", "settled", SETTLED)
         assert (response.status, shown(response)["state"]) == (202, "pending")
         assert shown(response)["detail"]
@@ -156,8 +156,8 @@ async def _active(member: Member) -> bool:
     return bool(shown(await ask(member, "GET", "settled"))["state"] == "active")
 
 
-async def test_what_is_asked_wrongly_says_why(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_what_is_asked_wrongly_says_why(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a")
         cases: list[tuple[str, Any, str]] = [
             ("Settled", SETTLED, "'Settled' is not a name"),
@@ -183,8 +183,8 @@ async def test_what_is_asked_wrongly_says_why(rig: BrokerRig) -> None:
         assert len(shop.subscriptions) == 0
 
 
-async def test_there_is_a_most_of_them(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_there_is_a_most_of_them(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a")
         shop.subscriptions._held = dict.fromkeys(map(str, range(MAX_SUBSCRIPTIONS)))  # type: ignore[assignment]
         response = await ask(shop, "PUT", "settled", SETTLED)
@@ -192,11 +192,11 @@ async def test_there_is_a_most_of_them(rig: BrokerRig) -> None:
         assert (response.status, header(response.headers, b"meshq-error")) == (429, b"overloaded")
 
 
-async def test_subscriptions_come_back_after_the_connection_was_lost(rig: BrokerRig) -> None:
-    async with Mesh(rig) as mesh:
+async def test_subscriptions_come_back_after_the_connection_was_lost(backend: BrokerBackend) -> None:
+    async with Mesh(backend) as mesh:
         shop = await mesh.member("shop", "shop-a", subscription(), subscription("each", path="/each", mode="broadcast"))
         payments = await mesh.member("payments", "payments-a")
-        await rig.cut(shop.broker)
+        await backend.cut(shop.broker)
         await eventually(lambda: _both(shop))
 
         def both_got(posted: list[Posted]) -> bool:

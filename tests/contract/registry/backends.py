@@ -31,7 +31,7 @@ PROMPTLY = 60.0
 STEP = 0.1
 
 
-class RegistryRig(ABC):
+class RegistryBackend(ABC):
     """One registry, empty at the start of the test."""
 
     many = 1000
@@ -74,7 +74,7 @@ class RegistryRig(ABC):
             left -= STEP
 
 
-class EmbeddedRegistryRig(RegistryRig):
+class EmbeddedRegistryBackend(RegistryBackend):
     def __init__(self) -> None:
         super().__init__()
         self._clock = ManualClock()
@@ -92,7 +92,7 @@ class EmbeddedRegistryRig(RegistryRig):
         self._clock.advance(0.001)
 
 
-class RedisRig(RegistryRig):
+class RedisBackend(RegistryBackend):
     def __init__(self, url: str) -> None:
         super().__init__()
         self.url = url

@@ -1,4 +1,4 @@
-"""The registry's and the store's rigs on every Redis there is. On a single server the clients are a user with no more rights than
+"""The registry's and the store's backends on every Redis there is. On a single server the clients are a user with no more rights than
 `meshq policy` gives, so the suites prove that those are enough."""
 
 from collections.abc import Iterator
@@ -9,8 +9,8 @@ import pytest
 import redis
 import redis.asyncio
 
-from tests.contract.registry.backends import TTL_MS, RedisRig
-from tests.contract.store.backends import RedisStoreRig
+from tests.contract.registry.backends import TTL_MS, RedisBackend
+from tests.contract.store.backends import RedisStoreBackend
 from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.redis_sets import RedisCluster, Sentinel
 from tests.support.users import limited
@@ -26,9 +26,9 @@ class On:
         return redis.asyncio.Redis.from_url(server or self.servers[0], protocol=2, socket_timeout=None)
 
 
-class RegistryOn(On, RedisRig):
+class RegistryOn(On, RedisBackend):
     def __init__(self, url: str, *servers: str) -> None:
-        RedisRig.__init__(self, url)
+        RedisBackend.__init__(self, url)
         self.servers = servers
 
     async def advance(self, ttls: float) -> None:
@@ -40,9 +40,9 @@ class RegistryOn(On, RedisRig):
                 await client.flushdb()
 
 
-class StoreOn(On, RedisStoreRig):
+class StoreOn(On, RedisStoreBackend):
     def __init__(self, url: str, *servers: str) -> None:
-        RedisStoreRig.__init__(self, url)
+        RedisStoreBackend.__init__(self, url)
         self.servers = servers
 
     async def advance(self, seconds: float) -> None:
@@ -60,22 +60,22 @@ async def _wait(client: Any, seconds: float) -> None:
             return
 
 
-Rig = TypeVar("Rig", RegistryOn, StoreOn)
+Backend = TypeVar("Backend", RegistryOn, StoreOn)
 
 
 @contextmanager
-def redis_rig(request: pytest.FixtureRequest, on: str, rig: type[Rig]) -> Iterator[Rig]:
+def redis_backend(request: pytest.FixtureRequest, on: str, backend: type[Backend]) -> Iterator[Backend]:
     """On an empty Redis: "redis", "redis8", "redis cluster", "redis sentinel"."""
     if on == "redis cluster":
         cluster: RedisCluster = request.getfixturevalue("redis_cluster")
         cluster.empty()
-        yield rig(cluster.url, *(node.url for node in cluster.nodes))
+        yield backend(cluster.url, *(node.url for node in cluster.nodes))
     elif on == "redis sentinel":
         sentinel: Sentinel = request.getfixturevalue("redis_sentinel")
         sentinel.empty()
-        yield rig(sentinel.url, sentinel.master.url)
+        yield backend(sentinel.url, sentinel.master.url)
     else:
         server: RedisDatabases = request.getfixturevalue("redis_server" if on == "redis" else "redis8")
         url = server.new_database()
-        yield rig(limited(url), url)
+        yield backend(limited(url), url)
         server.empty(url)

@@ -12,7 +12,7 @@ from tests.contract.registry.backends import (
     SLOW_MS,
     STEP,
     TTL_MS,
-    RegistryRig,
+    RegistryBackend,
     instance,
     only,
     waiting,
@@ -21,7 +21,7 @@ from tests.contract.registry.backends import (
 # --- a pause --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_pause_is_seen_with_its_reason_and_its_end(registries: RegistryRig) -> None:
+async def test_a_pause_is_seen_with_its_reason_and_its_end(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     before = await reader.snapshot()
@@ -38,7 +38,7 @@ async def test_a_pause_is_seen_with_its_reason_and_its_end(registries: RegistryR
     assert renewal.revision == after.revision, "renewing is no change"
 
 
-async def test_a_paused_instance_goes_on_renewing(registries: RegistryRig) -> None:
+async def test_a_paused_instance_goes_on_renewing(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance())
     assert await owner.pause("orders", "a", "", None, generation)
@@ -52,7 +52,7 @@ async def test_a_paused_instance_goes_on_renewing(registries: RegistryRig) -> No
     assert found.last_seen_ms > begun + 2 * TTL_MS
 
 
-async def test_a_pause_ends_by_itself_and_wakes_who_watches(registries: RegistryRig) -> None:
+async def test_a_pause_ends_by_itself_and_wakes_who_watches(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     for generation, who in ((await owner.register(instance(ttl_ms=LONG_MS)), "instance"), (None, "operator")):
         assert await owner.pause("orders", "a", who, TTL_MS, generation)
@@ -67,7 +67,7 @@ async def test_a_pause_ends_by_itself_and_wakes_who_watches(registries: Registry
         assert (only(over).state, only(over).pause, only(over).commands) == (State.READY, None, Commands())
 
 
-async def test_a_pause_without_an_end_stays_until_it_is_lifted(registries: RegistryRig) -> None:
+async def test_a_pause_without_an_end_stays_until_it_is_lifted(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     for whose in (generation, None):
@@ -82,7 +82,7 @@ async def test_a_pause_without_an_end_stays_until_it_is_lifted(registries: Regis
         assert (only(await reader.snapshot()).state, only(await reader.snapshot()).pause) == (State.READY, None)
 
 
-async def test_a_later_pause_takes_the_place_of_the_same_ones_earlier_one(registries: RegistryRig) -> None:
+async def test_a_later_pause_takes_the_place_of_the_same_ones_earlier_one(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     for whose in (generation, None):
@@ -95,7 +95,7 @@ async def test_a_later_pause_takes_the_place_of_the_same_ones_earlier_one(regist
         await registries.seen(registry, lambda seen: only(seen).state is State.READY, 1 + SECOND)
 
 
-async def test_neither_lifts_the_others_pause(registries: RegistryRig) -> None:
+async def test_neither_lifts_the_others_pause(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     assert await operator.pause("orders", "a", "wait", None, None)
@@ -110,7 +110,7 @@ async def test_neither_lifts_the_others_pause(registries: RegistryRig) -> None:
     assert (found.state, found.pause, found.commands) == (State.PAUSED, Pause("tired"), Commands())
 
 
-async def test_of_two_pauses_each_holds(registries: RegistryRig) -> None:
+async def test_of_two_pauses_each_holds(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     assert await owner.pause("orders", "a", "tired", TTL_MS, generation)
@@ -124,7 +124,7 @@ async def test_of_two_pauses_each_holds(registries: RegistryRig) -> None:
     assert only(await operator.snapshot()).state is State.READY
 
 
-async def test_a_pause_hides_only_what_could_be_given_work(registries: RegistryRig) -> None:
+async def test_a_pause_hides_only_what_could_be_given_work(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=SLOW_MS))
     assert await registry.pause("orders", "a", "", None, generation)
@@ -143,7 +143,7 @@ async def test_a_pause_hides_only_what_could_be_given_work(registries: RegistryR
     assert only(await registry.snapshot()).state is State.PAUSED
 
 
-async def test_a_major_whose_instances_are_all_paused_keeps_its_version(registries: RegistryRig) -> None:
+async def test_a_major_whose_instances_are_all_paused_keeps_its_version(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance("low", "2.1.0", ttl_ms=LONG_MS))
     await registry.register(instance("high", "2.2.0", ttl_ms=LONG_MS))
@@ -154,7 +154,7 @@ async def test_a_major_whose_instances_are_all_paused_keeps_its_version(registri
     assert str((await registry.snapshot()).services["orders"].majors[2]) == "2.1.0"
 
 
-async def test_nobody_pauses_whom_the_registry_does_not_know(registries: RegistryRig) -> None:
+async def test_nobody_pauses_whom_the_registry_does_not_know(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance())
     before = (await registry.snapshot()).revision
@@ -171,7 +171,7 @@ async def test_nobody_pauses_whom_the_registry_does_not_know(registries: Registr
 # --- who registers again --------------------------------------------------------------------------------------------------
 
 
-async def test_an_operators_pause_outlives_the_process_and_its_own_does_not(registries: RegistryRig) -> None:
+async def test_an_operators_pause_outlives_the_process_and_its_own_does_not(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     first = await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.pause("orders", "a", "tired", None, first)
@@ -186,7 +186,7 @@ async def test_an_operators_pause_outlives_the_process_and_its_own_does_not(regi
     assert (found.state, found.pause, found.commands) == (State.PAUSED, Pause("still tired"), Commands())
 
 
-async def test_an_operators_pause_is_not_lifted_by_leaving_and_coming_back(registries: RegistryRig) -> None:
+async def test_an_operators_pause_is_not_lifted_by_leaving_and_coming_back(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
@@ -202,7 +202,9 @@ async def test_an_operators_pause_is_not_lifted_by_leaving_and_coming_back(regis
     }
 
 
-async def test_an_operators_pause_that_the_registry_lost_comes_back_with_the_instance(registries: RegistryRig) -> None:
+async def test_an_operators_pause_that_the_registry_lost_comes_back_with_the_instance(
+    registries: RegistryBackend,
+) -> None:
     registry = await registries.connect()
     await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
@@ -213,7 +215,7 @@ async def test_an_operators_pause_that_the_registry_lost_comes_back_with_the_ins
     assert (found.state, found.commands) == (State.PAUSED, seen.commands)
 
 
-async def test_a_pause_that_was_lifted_does_not_come_back_with_the_instance(registries: RegistryRig) -> None:
+async def test_a_pause_that_was_lifted_does_not_come_back_with_the_instance(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
@@ -229,7 +231,7 @@ async def test_a_pause_that_was_lifted_does_not_come_back_with_the_instance(regi
 # --- drain ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_order_to_drain_is_seen_and_is_for_this_process_only(registries: RegistryRig) -> None:
+async def test_an_order_to_drain_is_seen_and_is_for_this_process_only(registries: RegistryBackend) -> None:
     owner, operator = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     before = await owner.snapshot()
@@ -246,7 +248,7 @@ async def test_an_order_to_drain_is_seen_and_is_for_this_process_only(registries
     assert (only(await owner.snapshot()).state, only(await owner.snapshot()).commands) == (State.READY, Commands())
 
 
-async def test_an_order_to_drain_leaves_a_pause_alone(registries: RegistryRig) -> None:
+async def test_an_order_to_drain_leaves_a_pause_alone(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.pause("orders", "a", "wait", None, None)
@@ -259,7 +261,7 @@ async def test_an_order_to_drain_leaves_a_pause_alone(registries: RegistryRig) -
 # --- what it says of itself -------------------------------------------------------------------------------------------------
 
 
-async def test_metadata_is_replaced(registries: RegistryRig) -> None:
+async def test_metadata_is_replaced(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(metadata={"zone": "eu-1", "rack": "7"}, ttl_ms=LONG_MS))
     before = await reader.snapshot()

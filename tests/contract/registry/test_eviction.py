@@ -15,7 +15,7 @@ from tests.contract.registry.backends import (
     SECOND,
     SUSPECT_WITHIN,
     TTL_MS,
-    RegistryRig,
+    RegistryBackend,
     instance,
 )
 
@@ -49,7 +49,7 @@ def down(picture: Snapshot) -> set[str]:
     return {i.id for service in picture.services.values() for i in service.instances if i.state is State.DOWN}
 
 
-async def test_when_all_fall_silent_nobody_is_given_up(registries: RegistryRig) -> None:
+async def test_when_all_fall_silent_nobody_is_given_up(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     silent = await register(owner, (f"silent-{n}" for n in range(registries.many)))
     all_suspect = {State.SUSPECT: registries.many}
@@ -69,7 +69,7 @@ async def test_when_all_fall_silent_nobody_is_given_up(registries: RegistryRig) 
     assert down(picture) == set()
 
 
-async def test_a_few_of_many_are_out_on_time(registries: RegistryRig) -> None:
+async def test_a_few_of_many_are_out_on_time(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     live = registries.many - 10
     await register(owner, (f"lives-{n}" for n in range(live)), LONG_MS)
@@ -83,7 +83,7 @@ async def test_a_few_of_many_are_out_on_time(registries: RegistryRig) -> None:
     assert (down(out), states(out)) == (set(silent), {State.READY: live, State.DOWN: 10})
 
 
-async def test_no_more_than_the_allowance_goes_in_a_second(registries: RegistryRig) -> None:
+async def test_no_more_than_the_allowance_goes_in_a_second(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     await register(owner, (f"lives-{n}" for n in range(5)), LONG_MS)
     silent = await register(owner, ("silent-1", "silent-2", "silent-3"))
@@ -99,7 +99,7 @@ async def test_no_more_than_the_allowance_goes_in_a_second(registries: RegistryR
     assert states(picture) == {State.READY: 5, State.DOWN: 3}
 
 
-async def test_those_that_are_back_are_ready_again(registries: RegistryRig) -> None:
+async def test_those_that_are_back_are_ready_again(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     names = [f"silent-{n}" for n in range(12)]
     silent = await register(owner, names)
@@ -117,7 +117,7 @@ async def test_those_that_are_back_are_ready_again(registries: RegistryRig) -> N
     assert states(await reader.snapshot()) == {State.READY: 12}, "none of them was lost meanwhile"
 
 
-async def test_the_guard_lets_go_when_the_others_are_back(registries: RegistryRig) -> None:
+async def test_the_guard_lets_go_when_the_others_are_back(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     silent = await register(owner, (f"silent-{n}" for n in range(30)))
     await registries.seen(reader, lambda seen: seen.holding and states(seen) == {State.SUSPECT: 30}, SUSPECT_WITHIN)
@@ -131,7 +131,7 @@ async def test_the_guard_lets_go_when_the_others_are_back(registries: RegistryRi
     assert states(after) == {State.READY: 28, State.DOWN: 2}
 
 
-async def test_one_that_keeps_coming_back_keeps_nobody_else(registries: RegistryRig) -> None:
+async def test_one_that_keeps_coming_back_keeps_nobody_else(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     flapping = await owner.register(instance("flapping"))
     await owner.register(instance("dead"))

@@ -51,7 +51,7 @@ LOG = "mq:{test}:log"
 
 
 @pytest.fixture
-def rig(redis_url: str) -> RegistryOn:
+def backend(redis_url: str) -> RegistryOn:
     return RegistryOn(limited(redis_url), redis_url)
 
 
@@ -133,10 +133,10 @@ async def test_a_password_is_in_no_message(fault_redis: RedisServer) -> None:
         await registry.close()
 
 
-async def test_functions_that_are_gone_are_loaded_again(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_functions_that_are_gone_are_loaded_again(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     generation = await registry.register(instance())
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         for call in (
             lambda: registry.renew("orders", "a", generation, Load()),
             registry.snapshot,
@@ -148,36 +148,36 @@ async def test_functions_that_are_gone_are_loaded_again(rig: RegistryOn) -> None
     assert ids(await registry.snapshot()) == ["a", "b"]
 
 
-async def test_the_keys_of_one_service_share_a_slot_and_meshes_are_apart(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_the_keys_of_one_service_share_a_slot_and_meshes_are_apart(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     await registry.register(instance())
-    other = RedisRegistry(rig.servers[0], "other")
+    other = RedisRegistry(backend.servers[0], "other")
     try:
         assert (await other.snapshot()).services == {}
     finally:
         await other.close()
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         keys = {key.decode() for key in await client.keys()}
     service = {f"mq:{{test:orders}}:{name}" for name in ("inst", "lease", "ready", "about")}
     assert keys == service | {f"mq:{{test}}:{name}" for name in ("state", "log", "services")} | {"mq:{other}:state"}
 
 
-async def test_nothing_is_left_of_who_deregistered_but_the_majors(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_nothing_is_left_of_who_deregistered_but_the_majors(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     generation = await registry.register(instance(metadata={"zone": "eu-1"}))
     await registry.pause("orders", "a", "own", 60_000, generation)
     await registry.deregister("orders", "a", generation)
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         keys = {key.decode() for key in await client.keys() if b"orders" in key}
     assert keys == {ABOUT}
 
 
-async def test_nothing_is_left_of_a_service_that_is_retired(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_nothing_is_left_of_a_service_that_is_retired(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     generation = await registry.register(instance())
     await registry.deregister("orders", "a", generation)
     assert await registry.retire("orders", 2)
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         assert not [key for key in await client.keys() if b"orders" in key]
         assert await client.smembers("mq:{test}:services") == set()
 
@@ -192,9 +192,9 @@ GOOD = {"version": "2.0.0", "order": "x", "majors": [2], "address": "", "endpoin
 
 
 async def test_records_that_cannot_be_read_are_left_out_and_said_once(
-    rig: RegistryOn, caplog: pytest.LogCaptureFixture
+    backend: RegistryOn, caplog: pytest.LogCaptureFixture
 ) -> None:
-    registry = await rig.connect()
+    registry = await backend.connect()
     await registry.register(instance())
     broken = [
         b"",
@@ -206,7 +206,7 @@ async def test_records_that_cannot_be_read_are_left_out_and_said_once(
         msgpack.packb(GOOD | {"version": "two"}),
         msgpack.packb(GOOD | {"endpoints": {"a": 1}}),
     ]
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         for n, record in enumerate(broken):
             await tamper(client, f"broken-{n}", record)
         await client.zadd(LEASES, {"no-record": 2**50})
@@ -216,17 +216,17 @@ async def test_records_that_cannot_be_read_are_left_out_and_said_once(
     assert len(caplog.records) == len(broken) + 1
 
 
-async def test_fields_of_a_later_version_are_ignored(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_fields_of_a_later_version_are_ignored(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     await registry.register(instance())
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await tamper(client, "later", msgpack.packb(GOOD | {"colour": "blue", "9": [1]}))
     assert ids(await registry.snapshot()) == ["a", "later"]
 
 
-async def test_broken_records_of_an_instance_do_not_stop_its_scripts(rig: RegistryOn) -> None:
-    registry = await rig.connect()
-    async with rig.redis() as client:
+async def test_broken_records_of_an_instance_do_not_stop_its_scripts(backend: RegistryOn) -> None:
+    registry = await backend.connect()
+    async with backend.redis() as client:
         await registry.register(instance())
         for record in (b"\xc1", msgpack.packb({}), msgpack.packb({"majors": [2]}), msgpack.packb([1])):
             await tamper(client, "a", record)
@@ -237,12 +237,12 @@ async def test_broken_records_of_an_instance_do_not_stop_its_scripts(rig: Regist
 
 
 async def test_only_operators_may_call_if_a_policy_cannot_be_read_and_that_is_said_once(
-    rig: RegistryOn, caplog: pytest.LogCaptureFixture
+    backend: RegistryOn, caplog: pytest.LogCaptureFixture
 ) -> None:
-    registry = await rig.connect()
+    registry = await backend.connect()
     await registry.put_policy("orders", Policy("orders", fallback=(1,)))
     await registry.put_policy("billing", Policy("billing", fallback=(1,)))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         for broken in ("{", "[" * 50_000, '{"allow": {"one": 1}}', "7"):
             caplog.clear()
             await client.set("mq:{test:orders}/policy", f"1 {broken}")
@@ -257,12 +257,12 @@ async def test_only_operators_may_call_if_a_policy_cannot_be_read_and_that_is_sa
             )
 
 
-async def test_who_is_down_for_long_is_forgotten_but_not_an_operators_pause(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_who_is_down_for_long_is_forgotten_but_not_an_operators_pause(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     generation = await registry.register(instance())
     assert await registry.pause("orders", "a", "broken disk", None, None)
-    picture = await rig.seen(registry, lambda seen: only(seen).state is State.DOWN, 2.5)
-    async with rig.redis() as client:
+    picture = await backend.seen(registry, lambda seen: only(seen).state is State.DOWN, 2.5)
+    async with backend.redis() as client:
         seconds, _ = await client.time()
         await client.zadd(GONE, {"a": seconds * 1000 - FORGET_AFTER_MS - 1000})
         await client.hset(STATE, "sweep", seconds * 1000)
@@ -274,16 +274,16 @@ async def test_who_is_down_for_long_is_forgotten_but_not_an_operators_pause(rig:
     assert only(await registry.snapshot()).commands == Commands(Pause("broken disk"))
 
 
-async def test_a_retired_major_stays_gone_when_its_last_instance_is_forgotten(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_a_retired_major_stays_gone_when_its_last_instance_is_forgotten(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     await registry.register(instance("a", "1.0.0"))
     await registry.register(instance("b", "2.0.0", ttl_ms=LONG_MS))
-    await rig.seen(
+    await backend.seen(
         registry, lambda seen: State.DOWN in {i.state for i in seen.services["orders"].instances}, DOWN_WITHIN
     )
     assert await registry.retire("orders", 1)
     picture = await registry.snapshot()
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         seconds, _ = await client.time()
         await client.zadd(GONE, {"a": seconds * 1000 - FORGET_AFTER_MS - 1000})
         await client.hset(STATE, "sweep", seconds * 1000)
@@ -292,11 +292,11 @@ async def test_a_retired_major_stays_gone_when_its_last_instance_is_forgotten(ri
     assert (ids(after), majors(after)) == (["b"], {2: "2.0.0"})
 
 
-async def test_neither_generation_nor_revision_goes_back_with_the_clock(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_neither_generation_nor_revision_goes_back_with_the_clock(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     await registry.register(instance())
     future = 2**51
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         status = (await client.hget(INSTANCES, "a:status")).decode().split()
         await client.hset(INSTANCES, "a:status", " ".join([str(future), *status[1:]]))
         await client.hset(STATE, "rev", f"{future}-1")
@@ -304,9 +304,9 @@ async def test_neither_generation_nor_revision_goes_back_with_the_clock(rig: Reg
     assert (await registry.snapshot()).revision == future + 1
 
 
-async def test_many_who_look_at_once_keep_to_what_may_go_in_a_second(rig: RegistryOn) -> None:
-    owner = await rig.connect()
-    readers = [await rig.connect() for _ in range(10)]
+async def test_many_who_look_at_once_keep_to_what_may_go_in_a_second(backend: RegistryOn) -> None:
+    owner = await backend.connect()
+    readers = [await backend.connect() for _ in range(10)]
     for n in range(8):
         await owner.register(instance(f"lives-{n}", ttl_ms=LONG_MS))
     for n in range(3):
@@ -316,28 +316,28 @@ async def test_many_who_look_at_once_keep_to_what_may_go_in_a_second(rig: Regist
     def down(picture: Snapshot) -> int:
         return sum(i.state is State.DOWN for i in picture.services["orders"].instances)
 
-    await rig.advance(2.1)
+    await backend.advance(2.1)
     pictures = await asyncio.gather(*(reader.snapshot() for reader in readers))
     revisions = [picture.revision for picture in pictures if down(picture)]
     assert max(map(down, pictures)) == 1
     assert min(revisions) + 1000 > max(revisions)
-    assert down(await rig.seen(readers[0], lambda seen: down(seen) == 3, 3 * SECOND)) == 3
+    assert down(await backend.seen(readers[0], lambda seen: down(seen) == 3, 3 * SECOND)) == 3
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_changed_survives_a_log_that_is_ahead(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_changed_survives_a_log_that_is_ahead(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     await registry.register(instance())
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.hdel(STATE, "rev")
         await client.xadd(LOG, {"x": "y"}, id="9999999999999-0")
     lost = await registry.changed(1, 60)
     assert lost == 0
     await registry.register(instance("b"))
     assert await registry.changed(lost, 60) == (await registry.snapshot()).revision > 0
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         assert await client.xlen(LOG) == 1
 
 
@@ -355,13 +355,13 @@ async def reads(client: Any) -> int:
 
 
 @pytest.mark.usefixtures("seldom_whole")
-async def test_who_follows_reads_only_what_changed(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_who_follows_reads_only_what_changed(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     await owner.register(instance("a", service="billing", ttl_ms=60_000))
     await owner.register(instance("b", "2.5.0", ttl_ms=60_000))
     generation = await owner.register(instance("a", ttl_ms=60_000))
     before = await reader.snapshot()
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await reads(client)
         await owner.set_state("orders", "a", generation, State.PAUSED)
         assert await reader.changed(before.revision, 60) > before.revision
@@ -385,13 +385,13 @@ async def test_who_follows_reads_only_what_changed(rig: RegistryOn) -> None:
 
 
 @pytest.mark.usefixtures("seldom_whole")
-async def test_a_gap_in_the_log_is_noticed(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_a_gap_in_the_log_is_noticed(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(instance("a", ttl_ms=60_000))
     before = await reader.snapshot()
     await owner.deregister("orders", "a", generation)
     await owner.register(instance("b", service="billing", ttl_ms=60_000))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.xtrim(LOG, maxlen=1, approximate=False)
         await reads(client)
         assert await reader.changed(before.revision, 60) > before.revision
@@ -401,13 +401,13 @@ async def test_a_gap_in_the_log_is_noticed(rig: RegistryOn) -> None:
     assert [i.id for i in picture.services["billing"].instances] == ["b"]
 
 
-async def test_another_epoch_ends_the_wait(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_another_epoch_ends_the_wait(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     await owner.register(instance("a"))
     before = await reader.snapshot()
     assert before.epoch
     watch = await waiting(reader.changed(before.revision, 90))
-    await rig.lose_data()
+    await backend.lose_data()
     await owner.register(instance("b"))
     assert await asyncio.wait_for(watch, PROMPTLY) != before.revision
     after = await reader.snapshot()
@@ -415,8 +415,8 @@ async def test_another_epoch_ends_the_wait(rig: RegistryOn) -> None:
     assert ids(after) == ["b"]
 
 
-async def test_a_thousand_changes_a_second_keep_no_watcher_busy(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_a_thousand_changes_a_second_keep_no_watcher_busy(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(instance("a", ttl_ms=60_000))
     began = asyncio.get_running_loop().time()
     told = 0
@@ -441,14 +441,14 @@ async def test_a_thousand_changes_a_second_keep_no_watcher_busy(rig: RegistryOn)
 
 
 async def test_many_instances_are_watched_without_a_connection_that_waits(
-    rig: RegistryOn, monkeypatch: pytest.MonkeyPatch
+    backend: RegistryOn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshq.adapters.redis.picture.MANY", 0)
-    owner, reader = await rig.connect(), await rig.connect()
+    owner, reader = await backend.connect(), await backend.connect()
     await owner.register(instance("a", ttl_ms=60_000))
     before = await reader.snapshot()
     watch = await waiting(reader.changed(before.revision, 90))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         assert not [c for c in await client.client_list() if c["cmd"] == "xread"]
     await owner.register(instance("b", ttl_ms=60_000))
     assert await asyncio.wait_for(watch, PROMPTLY) > before.revision
@@ -458,9 +458,9 @@ async def test_many_instances_are_watched_without_a_connection_that_waits(
 # --- what a failover may lose -------------------------------------------------------------------------------------------------
 
 
-async def lost(rig: RegistryOn, *, fields: dict[str, bytes | None], state: dict[bytes, bytes]) -> None:
+async def lost(backend: RegistryOn, *, fields: dict[str, bytes | None], state: dict[bytes, bytes]) -> None:
     """Put back what was there: as a replica that had not got the last writes has it."""
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         for field, content in fields.items():
             await (client.hdel(INSTANCES, field) if content is None else client.hset(INSTANCES, field, content))
         await client.delete(STATE)
@@ -470,12 +470,12 @@ async def lost(rig: RegistryOn, *, fields: dict[str, bytes | None], state: dict[
 
 @pytest.mark.parametrize("lost_keys", ["*", "mq:{test}*", "mq:{test:orders}*", "mq:{test:asleep}*"])
 async def test_data_that_are_older_than_before_are_another_epoch_to_every_reader(
-    rig: RegistryOn, lost_keys: str
+    backend: RegistryOn, lost_keys: str
 ) -> None:
     """All of it, as of a snapshot; or those of one server of a cluster."""
-    owner, readers = await rig.connect(), [await rig.connect(), await rig.connect()]
+    owner, readers = await backend.connect(), [await backend.connect(), await backend.connect()]
     await owner.register(instance("first", service="billing", ttl_ms=LONG_MS))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         kept = {key: await client.dump(key) for key in await client.keys(lost_keys)}
         generation = await owner.register(instance("a", service="asleep"))
         await owner.deregister("asleep", "a", generation)
@@ -492,27 +492,27 @@ async def test_data_that_are_older_than_before_are_another_epoch_to_every_reader
     assert after[0].partition("-")[0] == before
 
 
-async def test_what_is_retired_or_only_trimmed_from_the_log_is_not_lost(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_what_is_retired_or_only_trimmed_from_the_log_is_not_lost(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     for ident in "ab":
         generation = await owner.register(instance(ident))
         before = await reader.snapshot()
         await owner.deregister("orders", ident, generation)
         assert await owner.retire("orders", 2)
-        async with rig.redis() as client:
+        async with backend.redis() as client:
             await client.xtrim(LOG, maxlen=1, approximate=False)
         after = await reader.snapshot()
         assert (after.services, after.epoch) == ({}, before.epoch)
 
 
-async def test_a_state_that_was_lost_is_told_again(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_a_state_that_was_lost_is_told_again(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(instance(state=State.STARTING, ttl_ms=60_000))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         before = await client.hget(INSTANCES, "a:status")
     await owner.set_state("orders", "a", generation, State.READY)
     assert await owner.renew("orders", "a", generation, Load()) is not None
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.hset(INSTANCES, "a:status", before)
     assert await owner.renew("orders", "a", generation, Load()) is None, "register again"
     again = await owner.register(instance(ttl_ms=60_000))
@@ -520,10 +520,10 @@ async def test_a_state_that_was_lost_is_told_again(rig: RegistryOn) -> None:
     assert only(await reader.snapshot()).state is State.READY
 
 
-async def test_a_pause_by_an_operator_that_was_lost_comes_back_from_the_instance(rig: RegistryOn) -> None:
-    owner, operator = await rig.connect(), await rig.connect()
+async def test_a_pause_by_an_operator_that_was_lost_comes_back_from_the_instance(backend: RegistryOn) -> None:
+    owner, operator = await backend.connect(), await backend.connect()
     generation = await owner.register(instance(ttl_ms=60_000))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         before = await client.hget(INSTANCES, "a:status")
         assert await operator.pause("orders", "a", "by hand", None, None)
         assert await owner.renew("orders", "a", generation, Load()) is not None
@@ -536,22 +536,22 @@ async def test_a_pause_by_an_operator_that_was_lost_comes_back_from_the_instance
     assert (seen.state, seen.commands) == (State.PAUSED, orders)
 
 
-async def test_a_registration_that_was_lost_fences_nobody_off(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_a_registration_that_was_lost_fences_nobody_off(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     await registry.register(instance(ttl_ms=60_000))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         before = await client.hgetall(INSTANCES)
     generation = await registry.register(instance(ttl_ms=60_000))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.hset(INSTANCES, mapping=before)
     assert await registry.renew("orders", "a", generation, Load()) is None
     assert await registry.register(instance(ttl_ms=60_000)) > generation
 
 
-async def test_a_service_that_the_mesh_lost_is_found_by_who_renews(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_a_service_that_the_mesh_lost_is_found_by_who_renews(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(instance(ttl_ms=60_000))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.srem("mq:{test}:services", "orders")
     before = await reader.snapshot()
     assert before.services == {}
@@ -561,11 +561,11 @@ async def test_a_service_that_the_mesh_lost_is_found_by_who_renews(rig: Registry
     assert ids(await reader.snapshot()) == ["a"]
 
 
-async def test_a_change_that_was_broken_off_is_told_later(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_a_change_that_was_broken_off_is_told_later(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(instance(ttl_ms=60_000))
     before = await reader.snapshot()
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         kept = await client.dump(STATE)
         await client.set(STATE, "in the way")
         with pytest.raises(RegistryAway):
@@ -578,11 +578,11 @@ async def test_a_change_that_was_broken_off_is_told_later(rig: RegistryOn) -> No
     assert only(await reader.snapshot()).state is State.PAUSED
 
 
-async def test_what_is_not_told_by_who_did_it_is_told_by_the_instance(rig: RegistryOn) -> None:
-    owner, operator, reader = await rig.connect(), await rig.connect(), await rig.connect()
+async def test_what_is_not_told_by_who_did_it_is_told_by_the_instance(backend: RegistryOn) -> None:
+    owner, operator, reader = await backend.connect(), await backend.connect(), await backend.connect()
     generation = await owner.register(instance(ttl_ms=60_000))
     before = await reader.snapshot()
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         kept = await client.dump(STATE)
         await client.set(STATE, "in the way")
         with pytest.raises(RegistryAway):
@@ -596,12 +596,12 @@ async def test_what_is_not_told_by_who_did_it_is_told_by_the_instance(rig: Regis
     assert await reader.changed(told, 0) == told, "once"
 
 
-async def test_what_is_not_told_by_who_looked_at_the_leases_is_told_by_the_next(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_what_is_not_told_by_who_looked_at_the_leases_is_told_by_the_next(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     await owner.register(instance(ttl_ms=5 * TTL_MS))
     before = await reader.snapshot()
-    await rig.advance(5.1)
-    async with rig.redis() as client:
+    await backend.advance(5.1)
+    async with backend.redis() as client:
         keys = Keys("test").with_policy("orders")
         found = await client.fcall(function("service/sweep"), len(keys), *keys, 2 * TTL_MS, FORGET_AFTER_MS, 0)
         assert found[0] == [b"a"]
@@ -611,16 +611,16 @@ async def test_what_is_not_told_by_who_looked_at_the_leases_is_told_by_the_next(
     assert await reader.changed(told.revision, 0) == told.revision, "once"
 
 
-async def test_one_service_that_is_broken_stops_no_other(rig: RegistryOn, caplog: pytest.LogCaptureFixture) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_one_service_that_is_broken_stops_no_other(backend: RegistryOn, caplog: pytest.LogCaptureFixture) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     await owner.register(instance())
     await owner.register(instance("b", service="broken", majors=(), ttl_ms=LONG_MS))
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.set("mq:{test:broken}:ends", "not a sorted set")
         await tamper(client, "x", msgpack.packb(GOOD | {"majors": ["x"]}))
         await client.zadd(LEASES, {"x": 1})
     with caplog.at_level(logging.WARNING):
-        await rig.seen(
+        await backend.seen(
             reader,
             lambda seen: [i.state for i in seen.services["orders"].instances] == [State.DOWN],
             DOWN_WITHIN + SECOND,
@@ -628,11 +628,11 @@ async def test_one_service_that_is_broken_stops_no_other(rig: RegistryOn, caplog
     assert "broken}" in caplog.text
 
 
-async def test_callers_that_cannot_be_read_are_left_out(rig: RegistryOn) -> None:
+async def test_callers_that_cannot_be_read_are_left_out(backend: RegistryOn) -> None:
     """Every service may write there."""
-    registry = await rig.connect()
+    registry = await backend.connect()
     await registry.called("shop", ["orders.v2"])
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         (now,) = await client.hvals("mq:{test:orders}:callers")
         garbage = ["x y", "2", "2 a>b", "99999999999 shop", b"\xff shop"]
         await client.hset("mq:{test:orders}:callers", mapping=dict.fromkeys(garbage, now))
@@ -642,8 +642,8 @@ async def test_callers_that_cannot_be_read_are_left_out(rig: RegistryOn) -> None
     assert await registry.callers("broken") == {}
 
 
-async def test_a_registration_that_is_executed_late_fences_its_own_process_off_for_no_time(rig: RegistryOn) -> None:
-    owner, other = await rig.connect(), await rig.connect()
+async def test_a_registration_that_is_executed_late_fences_its_own_process_off_for_no_time(backend: RegistryOn) -> None:
+    owner, other = await backend.connect(), await backend.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     await owner.register(instance(ttl_ms=LONG_MS))  # as one of before, whose answer nobody got
     await owner.set_state("orders", "a", generation, State.PAUSED)
@@ -659,27 +659,29 @@ SLACK_MS = 50
 """Between the renewal by which the registry's quiet time begins and the look at its clock."""
 
 
-async def now_ms(rig: RegistryOn) -> int:
+async def now_ms(backend: RegistryOn) -> int:
     """By Redis's clock."""
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         seconds, micros = await client.time()
     return int(seconds * 1000 + micros // 1000)
 
 
-async def test_after_a_return_nobody_is_given_up_until_all_had_time_to(rig: RegistryOn) -> None:
-    owner, reader = await rig.connect(), await rig.connect()
+async def test_after_a_return_nobody_is_given_up_until_all_had_time_to(backend: RegistryOn) -> None:
+    owner, reader = await backend.connect(), await backend.connect()
     generations = {ident: await owner.register(instance(ident)) for ident in "abcd"}
-    await rig.advance(3)  # nobody looks: the network is out
+    await backend.advance(3)  # nobody looks: the network is out
     seen: list[Snapshot] = []
     quiet_until_ms = 0
     for back in ("a", "ab", "abc", "abc"):
         for ident in back:
             assert await owner.renew("orders", ident, generations[ident], Load()) is not None
-        quiet_until_ms = quiet_until_ms or await now_ms(rig) + GUARD_AFTER_RETURN_MS * TTL_MS // USUAL_TTL_MS - SLACK_MS
+        quiet_until_ms = (
+            quiet_until_ms or await now_ms(backend) + GUARD_AFTER_RETURN_MS * TTL_MS // USUAL_TTL_MS - SLACK_MS
+        )
         picture = await reader.snapshot()
-        if await now_ms(rig) < quiet_until_ms:  # on a busy machine the quiet time may be over before the last look
+        if await now_ms(backend) < quiet_until_ms:  # on a busy machine the quiet time may be over before the last look
             seen.append(picture)
-        await rig.advance(0.45)
+        await backend.advance(0.45)
     assert len(seen) > 1, "the machine is too slow for this"
     assert not [i for picture in seen for i in picture.services["orders"].instances if i.state is State.DOWN]
     assert seen[-1].holding
@@ -689,13 +691,13 @@ async def test_after_a_return_nobody_is_given_up_until_all_had_time_to(rig: Regi
         picture = await reader.snapshot()
         if (states := {i.id: i.state for i in picture.services["orders"].instances})["d"] is State.DOWN:
             break
-        await rig.advance(0.4)
+        await backend.advance(0.4)
     assert states == {**dict.fromkeys("abc", State.READY), "d": State.DOWN}
     assert not picture.holding
 
 
-async def test_a_cancelled_watch_leaves_the_registry_usable(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_a_cancelled_watch_leaves_the_registry_usable(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     for _ in range(20):
         watch = asyncio.ensure_future(registry.changed(0, 90))
         await asyncio.wait([watch], timeout=0.01)

@@ -46,7 +46,7 @@ MIB = 2**20
 T = TypeVar("T")
 
 
-class Rig(RedisUsers):
+class ServiceUsers(RedisUsers):
     @asynccontextmanager
     async def sidecar(self, name: str) -> AsyncIterator[tuple[RedisRegistry, RedisStore]]:
         registry = RedisRegistry(self.of(name), MESH, ttl_ms=TTL_MS)
@@ -71,19 +71,19 @@ async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
 @pytest.fixture(
     params=[pytest.param("redis_server", marks=pytest.mark.redis), pytest.param("redis8", marks=pytest.mark.docker)]
 )
-def users(request: pytest.FixtureRequest) -> Iterator[Rig]:
+def users(request: pytest.FixtureRequest) -> Iterator[ServiceUsers]:
     server: RedisDatabases = request.getfixturevalue(request.param)
     url = server.new_database()
     with redis.Redis.from_url(url) as admin:
         admin.function_flush()
-    yield Rig(url, "orders", "shop", "evil")
+    yield ServiceUsers(url, "orders", "shop", "evil")
     server.empty(url)
 
 
 PAID = Known(2, parse_short("paid:payments.settled=/on/paid"), by_app=False)
 
 
-async def test_a_service_needs_no_more(users: Rig) -> None:
+async def test_a_service_needs_no_more(users: ServiceUsers) -> None:
     async with users.sidecar(OPERATOR) as (control, _):
         await control.snapshot()
         async with users.sidecar("orders") as (registry, store), users.sidecar("shop") as (callers, callers_store):
@@ -137,7 +137,7 @@ async def test_a_service_needs_no_more(users: Rig) -> None:
             await registry.deregister("orders", "a", generation)
 
 
-async def test_a_service_does_nothing_to_another(users: Rig) -> None:
+async def test_a_service_does_nothing_to_another(users: ServiceUsers) -> None:
     async with users.sidecar(OPERATOR) as (control, _), users.sidecar("orders") as (registry, store):
         await control.put_policy("orders", Policy("orders", allow=frozenset({"shop"})))
         await registry.register(instance(ttl_ms=LONG_MS))
@@ -208,18 +208,18 @@ async def test_a_service_does_nothing_to_another(users: Rig) -> None:
         assert (await registry.snapshot()).policies["orders"].allow == {"shop"}
 
 
-async def test_only_who_may_do_it_for_all_gives_up_instances(users: Rig) -> None:
-    rig = RegistryOn(users.url, users.url)
+async def test_only_who_may_do_it_for_all_gives_up_instances(users: ServiceUsers) -> None:
+    backend = RegistryOn(users.url, users.url)
     async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(instance())
-        await rig.advance(DOWN_WITHIN + SECOND)
+        await backend.advance(DOWN_WITHIN + SECOND)
         for _ in range(3):
             assert only(await registry.snapshot()).state is State.SUSPECT
         assert only(await control.snapshot()).state is State.DOWN
         assert only(await registry.snapshot()).state is State.DOWN
 
 
-async def test_functions_that_nobody_loaded_are_said_to_be_missing(users: Rig) -> None:
+async def test_functions_that_nobody_loaded_are_said_to_be_missing(users: ServiceUsers) -> None:
     async with users.sidecar("orders") as (registry, store):
         with pytest.raises(
             RegistryAway, match="lacks the functions of this version of meshq: start `meshq control` of this version"
@@ -231,7 +231,9 @@ async def test_functions_that_nobody_loaded_are_said_to_be_missing(users: Rig) -
         assert await store.start("orders", ["r"]) == [True]
 
 
-async def test_nothing_that_a_service_writes_hides_the_others(users: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_nothing_that_a_service_writes_hides_the_others(
+    users: ServiceUsers, caplog: pytest.LogCaptureFixture
+) -> None:
     record = {"version": "2.0.0", "order": "x", "majors": [2], "address": "", "endpoints": {}, "ttl": 0}
     huge = "9" * 5000
     async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
@@ -268,7 +270,7 @@ async def test_nothing_that_a_service_writes_hides_the_others(users: Rig, caplog
         assert "record of evil huge cannot be read and is left out" in caplog.text
 
 
-async def test_who_follows_the_mesh_sees_past_the_last_change(users: Rig) -> None:
+async def test_who_follows_the_mesh_sees_past_the_last_change(users: ServiceUsers) -> None:
     """Only what a hostile service changed is read again, and cannot be."""
     async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(instance(ttl_ms=LONG_MS))
@@ -280,7 +282,7 @@ async def test_who_follows_the_mesh_sees_past_the_last_change(users: Rig) -> Non
         assert "orders" in (await registry.snapshot()).services
 
 
-async def test_names_of_nobody_hide_no_service(users: Rig) -> None:
+async def test_names_of_nobody_hide_no_service(users: ServiceUsers) -> None:
     """More of them than a picture shows. Who knew a service goes on seeing it, and they are taken off the list."""
     keys = Keys(MESH)
     async with users.sidecar(OPERATOR) as (control, _), users.sidecar("shop") as (registry, _):
@@ -296,7 +298,7 @@ async def test_names_of_nobody_hide_no_service(users: Rig) -> None:
                 assert (await patiently(control.snapshot)).services.keys() == {"orders"}
 
 
-async def test_what_a_service_writes_takes_no_memory_of_others(users: Rig) -> None:
+async def test_what_a_service_writes_takes_no_memory_of_others(users: ServiceUsers) -> None:
     keys, large = Keys(MESH), b"x" * 20 * MIB
     inst, lease, _, _, _, about, unsaid, reports, _ = keys.service("evil")
     many = dict.fromkeys(map(str, range(60_000)), 1)

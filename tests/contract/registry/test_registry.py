@@ -19,7 +19,7 @@ from tests.contract.registry.backends import (
     SLOW_MS,
     SUSPECT_WITHIN,
     TTL_MS,
-    RegistryRig,
+    RegistryBackend,
     instance,
     majors,
     only,
@@ -29,14 +29,14 @@ from tests.contract.registry.backends import (
 # --- one instance ---------------------------------------------------------------------------------------------------------
 
 
-async def test_an_empty_registry_has_an_empty_picture(registries: RegistryRig) -> None:
+async def test_an_empty_registry_has_an_empty_picture(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     picture = await registry.snapshot()
     assert (picture.revision, dict(picture.services), dict(picture.policies)) == (0, {}, {})
     assert (picture.stale, picture.holding) == (False, False)
 
 
-async def test_who_registers_is_in_the_picture_with_all_it_said(registries: RegistryRig) -> None:
+async def test_who_registers_is_in_the_picture_with_all_it_said(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     told = instance(
         "a-1",
@@ -56,7 +56,7 @@ async def test_who_registers_is_in_the_picture_with_all_it_said(registries: Regi
     assert found == replace(told, state=State.PAUSED, last_seen_ms=found.last_seen_ms, generation=generation)
 
 
-async def test_a_renewal_prolongs_the_lease_and_reports_the_load(registries: RegistryRig) -> None:
+async def test_a_renewal_prolongs_the_lease_and_reports_the_load(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=5 * TTL_MS))
     before = await registry.snapshot()
@@ -71,7 +71,7 @@ async def test_a_renewal_prolongs_the_lease_and_reports_the_load(registries: Reg
     assert found.last_seen_ms == renewal.now_ms >= only(before).last_seen_ms + 5.9 * TTL_MS
 
 
-async def test_renewing_what_the_registry_does_not_know(registries: RegistryRig) -> None:
+async def test_renewing_what_the_registry_does_not_know(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     assert await registry.renew("orders", "a", 1, Load()) is None
     generation = await registry.register(instance("a"))
@@ -85,7 +85,7 @@ async def test_renewing_what_the_registry_does_not_know(registries: RegistryRig)
     assert [i.id for i in (await registry.snapshot()).services["orders"].instances] == ["a"]
 
 
-async def test_who_registers_later_fences_off_who_was_before(registries: RegistryRig) -> None:
+async def test_who_registers_later_fences_off_who_was_before(registries: RegistryBackend) -> None:
     old, new = await registries.connect(), await registries.connect()
     first = await old.register(instance(version="2.3.1"))
     second = await new.register(instance(version="3.0.0"))
@@ -106,7 +106,7 @@ async def test_who_registers_later_fences_off_who_was_before(registries: Registr
     assert await new.renew("orders", "a", second, Load()) is not None
 
 
-async def test_a_state_is_seen(registries: RegistryRig) -> None:
+async def test_a_state_is_seen(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(state=State.STARTING))
     revisions = [(await registry.snapshot()).revision]
@@ -120,7 +120,7 @@ async def test_a_state_is_seen(registries: RegistryRig) -> None:
     assert (await registry.snapshot()).revision == revisions[-1], "the same state again is none"
 
 
-async def test_who_deregisters_is_gone_at_once(registries: RegistryRig) -> None:
+async def test_who_deregisters_is_gone_at_once(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance("a"))
     await registry.register(instance("b"))
@@ -137,7 +137,7 @@ async def test_who_deregisters_is_gone_at_once(registries: RegistryRig) -> None:
 # --- leases ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_lease_that_runs_out_makes_suspect_then_down(registries: RegistryRig) -> None:
+async def test_a_lease_that_runs_out_makes_suspect_then_down(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=SLOW_MS))
     found = only(await registry.snapshot())
@@ -152,7 +152,7 @@ async def test_a_lease_that_runs_out_makes_suspect_then_down(registries: Registr
     assert only(await registry.snapshot()).state is State.READY
 
 
-async def test_a_lease_may_have_a_length_of_its_own(registries: RegistryRig) -> None:
+async def test_a_lease_may_have_a_length_of_its_own(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=3 * TTL_MS))
     for _ in range(2):
@@ -164,7 +164,7 @@ async def test_a_lease_may_have_a_length_of_its_own(registries: RegistryRig) -> 
     assert down.revision >= only(down).last_seen_ms + 6 * TTL_MS
 
 
-async def test_a_paused_instance_whose_lease_runs_out_is_not_used_as_a_suspect(registries: RegistryRig) -> None:
+async def test_a_paused_instance_whose_lease_runs_out_is_not_used_as_a_suspect(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance(state=State.PAUSED, ttl_ms=SLOW_MS))
     await registries.advance(LONGER + 1.1)
@@ -172,7 +172,7 @@ async def test_a_paused_instance_whose_lease_runs_out_is_not_used_as_a_suspect(r
     await registries.seen(registry, lambda seen: only(seen).state is State.DOWN, LONGER + DOWN_WITHIN)
 
 
-async def test_a_lease_that_runs_out_and_one_that_comes_back_are_visible_changes(registries: RegistryRig) -> None:
+async def test_a_lease_that_runs_out_and_one_that_comes_back_are_visible_changes(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=SLOW_MS))
     revisions = [(await reader.snapshot()).revision]
@@ -190,7 +190,7 @@ async def test_a_lease_that_runs_out_and_one_that_comes_back_are_visible_changes
 
 @pytest.mark.parametrize("hours", [-1, pytest.param(1, marks=pytest.mark.long)])
 async def test_clocks_of_clients_that_are_wrong_change_nothing(
-    registries: RegistryRig, monkeypatch: pytest.MonkeyPatch, hours: int
+    registries: RegistryBackend, monkeypatch: pytest.MonkeyPatch, hours: int
 ) -> None:
     right = time.time
     owner, reader = await registries.connect(), await registries.connect()
@@ -213,13 +213,13 @@ async def test_clocks_of_clients_that_are_wrong_change_nothing(
 # --- majors ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_majors_are_known_from_the_first_registration(registries: RegistryRig) -> None:
+async def test_majors_are_known_from_the_first_registration(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance(version="2.3.1", majors=(1, 2), state=State.STARTING))
     assert majors(await registry.snapshot()) == {1: "2.3.1", 2: "2.3.1"}
 
 
-async def test_a_major_has_its_lowest_ready_version_and_keeps_the_last(registries: RegistryRig) -> None:
+async def test_a_major_has_its_lowest_ready_version_and_keeps_the_last(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     old = await registry.register(instance("old", "2.3.1"))
     new = await registry.register(instance("new", "2.10.0"))
@@ -239,7 +239,7 @@ async def test_a_major_has_its_lowest_ready_version_and_keeps_the_last(registrie
     assert majors(await registry.snapshot()) == {2: "2.4.0-rc.1", 3: "3.0.0"}
 
 
-async def test_who_registers_again_as_another_version_counts_as_that_one(registries: RegistryRig) -> None:
+async def test_who_registers_again_as_another_version_counts_as_that_one(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance("a", "2.1.0"))
     await registry.register(instance("b", "2.5.0"))
@@ -249,7 +249,7 @@ async def test_who_registers_again_as_another_version_counts_as_that_one(registr
     assert majors(await registry.snapshot()) == {2: "2.6.0", 3: "3.0.0"}
 
 
-async def test_a_lost_instance_counts_no_more_as_ready(registries: RegistryRig) -> None:
+async def test_a_lost_instance_counts_no_more_as_ready(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     low = await owner.register(instance("low", "2.1.0"))
     high = await owner.register(instance("high", "2.2.0", ttl_ms=LONG_MS))
@@ -265,7 +265,7 @@ async def test_a_lost_instance_counts_no_more_as_ready(registries: RegistryRig) 
 # --- watching -------------------------------------------------------------------------------------------------------------
 
 
-async def test_changed_returns_at_once_when_the_picture_is_another(registries: RegistryRig) -> None:
+async def test_changed_returns_at_once_when_the_picture_is_another(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     empty = (await registry.snapshot()).revision
     await registry.register(instance())
@@ -273,7 +273,7 @@ async def test_changed_returns_at_once_when_the_picture_is_another(registries: R
         assert await registry.changed(empty, 90) == (await registry.snapshot()).revision != empty
 
 
-async def test_changed_gives_up_when_its_time_is_over(registries: RegistryRig) -> None:
+async def test_changed_gives_up_when_its_time_is_over(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     revision = (await registry.snapshot()).revision
     assert await registry.changed(revision, 0) == revision
@@ -294,7 +294,7 @@ CHANGES: dict[str, Callable[[Registry, int], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_changed_wakes(registries: RegistryRig, change: str) -> None:
+async def test_changed_wakes(registries: RegistryBackend, change: str) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     gone = await owner.register(instance("gone", "7.0.0"))
     await owner.deregister("orders", "gone", gone)
@@ -306,7 +306,7 @@ async def test_changed_wakes(registries: RegistryRig, change: str) -> None:
         assert await watch > revision
 
 
-async def test_changed_wakes_when_one_is_back(registries: RegistryRig) -> None:
+async def test_changed_wakes_when_one_is_back(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance("a"))
     down = await registries.seen(reader, lambda seen: only(seen).state is State.DOWN, DOWN_WITHIN)
@@ -316,7 +316,7 @@ async def test_changed_wakes_when_one_is_back(registries: RegistryRig) -> None:
         assert await watch > down.revision
 
 
-async def test_changed_wakes_when_a_lease_runs_out(registries: RegistryRig) -> None:
+async def test_changed_wakes_when_a_lease_runs_out(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     await owner.register(instance("a", ttl_ms=SLOW_MS))
     revision = (await reader.snapshot()).revision
@@ -327,7 +327,7 @@ async def test_changed_wakes_when_a_lease_runs_out(registries: RegistryRig) -> N
     assert only(await reader.snapshot()).state is State.SUSPECT
 
 
-async def test_many_watchers_all_see_a_change(registries: RegistryRig) -> None:
+async def test_many_watchers_all_see_a_change(registries: RegistryBackend) -> None:
     owner = await registries.connect()
     readers: list[Registry] = [await registries.connect() for _ in range(10)]
     revision = (await owner.snapshot()).revision
@@ -337,7 +337,7 @@ async def test_many_watchers_all_see_a_change(registries: RegistryRig) -> None:
         assert set(await asyncio.gather(*watches)) == {(await owner.snapshot()).revision}
 
 
-async def test_a_watcher_that_slept_through_many_changes_is_told_of_the_last(registries: RegistryRig) -> None:
+async def test_a_watcher_that_slept_through_many_changes_is_told_of_the_last(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance(ttl_ms=LONG_MS))
     revision = (await reader.snapshot()).revision
@@ -353,7 +353,7 @@ async def test_a_watcher_that_slept_through_many_changes_is_told_of_the_last(reg
 # --- loss -----------------------------------------------------------------------------------------------------------------
 
 
-async def test_after_a_loss_of_data_owners_are_unknown_and_register_again(registries: RegistryRig) -> None:
+async def test_after_a_loss_of_data_owners_are_unknown_and_register_again(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     generation = await owner.register(instance())
     before = await reader.snapshot()

@@ -8,7 +8,7 @@ import pytest
 from meshq.core.instances import Load, State
 from meshq.core.reports import Calls, Report, Reported, Unready, Work
 from meshq.ports import BEGINNING, Announced, Registry
-from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, LONGER, PROMPTLY, SLOW_MS, RegistryRig, instance
+from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, LONGER, PROMPTLY, SLOW_MS, RegistryBackend, instance
 from tests.contract.registry.redis_backends import RegistryOn
 from tests.support.users import limited
 
@@ -23,7 +23,7 @@ KEY = "mq:{test:orders}:reports"
 
 
 @pytest.fixture
-def rig(redis_url: str) -> RegistryOn:
+def backend(redis_url: str) -> RegistryOn:
     return RegistryOn(limited(redis_url), redis_url)
 
 
@@ -34,7 +34,7 @@ async def reported(registry: Registry) -> dict[str, Report]:
 # --- reports ------------------------------------------------------------------------------------------------------------------
 
 
-async def test_the_last_report_of_each_instance_is_told_with_its_time(registries: RegistryRig) -> None:
+async def test_the_last_report_of_each_instance_is_told_with_its_time(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
     assert list(await reader.reports()) == []
     a = await owner.register(instance("a", ttl_ms=LONG_MS))
@@ -54,7 +54,7 @@ async def test_the_last_report_of_each_instance_is_told_with_its_time(registries
     assert third.now_ms > first.now_ms
 
 
-async def test_a_report_is_no_visible_change_and_in_no_picture(registries: RegistryRig) -> None:
+async def test_a_report_is_no_visible_change_and_in_no_picture(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     before = await registry.snapshot()
@@ -67,7 +67,7 @@ async def test_a_report_is_no_visible_change_and_in_no_picture(registries: Regis
     assert (found.metadata, found.load, found.state) == (known.metadata, known.load, known.state)
 
 
-async def test_a_renewal_without_a_report_leaves_the_last_one(registries: RegistryRig) -> None:
+async def test_a_renewal_without_a_report_leaves_the_last_one(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.renew("orders", "a", generation, Load(), REPORT) is not None
@@ -77,7 +77,7 @@ async def test_a_renewal_without_a_report_leaves_the_last_one(registries: Regist
     assert list(await registry.reports()) == [before]
 
 
-async def test_who_goes_or_begins_anew_has_reported_nothing(registries: RegistryRig) -> None:
+async def test_who_goes_or_begins_anew_has_reported_nothing(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generations = {ident: await registry.register(instance(ident, ttl_ms=LONG_MS)) for ident in ("a", "b", "c")}
     for ident, generation in generations.items():
@@ -89,13 +89,13 @@ async def test_who_goes_or_begins_anew_has_reported_nothing(registries: Registry
     assert await reported(registry) == {"b": Report(slots=2), "c": REPORT}
 
 
-async def test_who_was_fenced_off_or_is_not_known_reports_nothing(registries: RegistryRig) -> None:
+async def test_who_was_fenced_off_or_is_not_known_reports_nothing(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     assert await registry.renew("orders", "a", 1, Load(), REPORT) is None
     assert list(await registry.reports()) == []
 
 
-async def test_who_is_suspect_has_its_last_report_and_who_is_down_none(registries: RegistryRig) -> None:
+async def test_who_is_suspect_has_its_last_report_and_who_is_down_none(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance("b", ttl_ms=LONG_MS))
     generation = await registry.register(instance("a", ttl_ms=SLOW_MS))
@@ -118,7 +118,7 @@ async def test_who_is_suspect_has_its_last_report_and_who_is_down_none(registrie
     assert await reported(registry) == {"a": REPORT}
 
 
-async def test_reports_go_with_the_registrys_data(registries: RegistryRig) -> None:
+async def test_reports_go_with_the_registrys_data(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.renew("orders", "a", generation, Load(), REPORT) is not None
@@ -126,7 +126,7 @@ async def test_reports_go_with_the_registrys_data(registries: RegistryRig) -> No
     assert list(await registry.reports()) == []
 
 
-async def test_how_far_a_replay_is_stays_known_when_nobody_is_there(registries: RegistryRig) -> None:
+async def test_how_far_a_replay_is_stays_known_when_nobody_is_there(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     queue, copied = "meshq.orders.v2.on.paid", {"meshq.log.payments.settled.v1": 7}
     generation = await registry.register(instance(ttl_ms=LONG_MS))
@@ -142,7 +142,7 @@ async def test_how_far_a_replay_is_stays_known_when_nobody_is_there(registries: 
 # --- waking -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_every_watcher_is_told_who_is_to_be_woken(registries: RegistryRig) -> None:
+async def test_every_watcher_is_told_who_is_to_be_woken(registries: RegistryBackend) -> None:
     sidecar = await registries.connect()
     watchers = [await registries.connect() for _ in range(3)]
     await sidecar.announce(Announced.WAKES, ["long.v1"])
@@ -157,7 +157,7 @@ async def test_every_watcher_is_told_who_is_to_be_woken(registries: RegistryRig)
         assert topics == ("orders.v2", "billing.v1")
 
 
-async def test_who_watches_from_now_on_is_told_what_comes_while_it_waits(registries: RegistryRig) -> None:
+async def test_who_watches_from_now_on_is_told_what_comes_while_it_waits(registries: RegistryBackend) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
     await sidecar.announce(Announced.WAKES, ["long.v1"])
     waiting = asyncio.ensure_future(watcher.announced(Announced.WAKES, "", 30))
@@ -170,7 +170,7 @@ async def test_who_watches_from_now_on_is_told_what_comes_while_it_waits(registr
     assert topics == ("orders.v2",)
 
 
-async def test_what_came_between_two_looks_is_told_once_each(registries: RegistryRig) -> None:
+async def test_what_came_between_two_looks_is_told_once_each(registries: RegistryBackend) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
     at, topics = await watcher.announced(Announced.WAKES, "", 0)
     assert topics == ()
@@ -184,7 +184,7 @@ async def test_what_came_between_two_looks_is_told_once_each(registries: Registr
     assert topics == ("stock.v1",)
 
 
-async def test_what_was_decided_last_is_told_to_who_follows(registries: RegistryRig) -> None:
+async def test_what_was_decided_last_is_told_to_who_follows(registries: RegistryBackend) -> None:
     first, second = await registries.connect(), await registries.connect()
     assert (await second.announced(Announced.ANSWERS, BEGINNING, 0))[1] == ()
     for text in ("[1]", "[2]"):
@@ -197,7 +197,7 @@ async def test_what_was_decided_last_is_told_to_who_follows(registries: Registry
     assert (await asyncio.wait_for(waiting, PROMPTLY))[1] == ("[3]",)
 
 
-async def test_what_operators_permit_is_known_to_who_asks(registries: RegistryRig) -> None:
+async def test_what_operators_permit_is_known_to_who_asks(registries: RegistryBackend) -> None:
     control, sidecar = await registries.connect(), await registries.connect()
     assert (await sidecar.announced(Announced.PERMITS, BEGINNING, 0))[1] == ()
     await control.announce(Announced.PERMITS, ["a", "b"])
@@ -205,7 +205,7 @@ async def test_what_operators_permit_is_known_to_who_asks(registries: RegistryRi
     assert (await sidecar.announced(Announced.PERMITS, BEGINNING, 0))[1] == ("a", "b", "c")
 
 
-async def test_only_so_many_are_kept(registries: RegistryRig) -> None:
+async def test_only_so_many_are_kept(registries: RegistryBackend) -> None:
     sidecar, watcher = await registries.connect(), await registries.connect()
     at, _ = await watcher.announced(Announced.WAKES, "", 0)
     for n in range(1500):
@@ -218,7 +218,7 @@ async def test_only_so_many_are_kept(registries: RegistryRig) -> None:
     assert len(found) <= 1200
 
 
-async def test_a_wake_is_no_visible_change(registries: RegistryRig) -> None:
+async def test_a_wake_is_no_visible_change(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     before = await registry.snapshot()
     await registry.announce(Announced.WAKES, ["orders.v2"])
@@ -230,13 +230,13 @@ async def test_a_wake_is_no_visible_change(registries: RegistryRig) -> None:
 
 @pytest.mark.redis
 async def test_reports_that_cannot_be_read_are_left_out_and_said_once(
-    rig: RegistryOn, caplog: pytest.LogCaptureFixture
+    backend: RegistryOn, caplog: pytest.LogCaptureFixture
 ) -> None:
-    registry = await rig.connect()
+    registry = await backend.connect()
     for ident in ("a", "b", "c", "d", "e"):
         generation = await registry.register(instance(ident, ttl_ms=LONG_MS))
         assert await registry.renew("orders", ident, generation, Load(), REPORT) is not None
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.hset(KEY, mapping={"a": b"", "b": b"12 \xc1", "c": b"soon \x80", "e": b"9" * 400 + b" \x80"})
     with caplog.at_level(logging.WARNING):
         for _ in range(3):
@@ -245,11 +245,11 @@ async def test_reports_that_cannot_be_read_are_left_out_and_said_once(
 
 
 @pytest.mark.redis
-async def test_what_an_older_sidecar_left_behind_is_cleared_away(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_what_an_older_sidecar_left_behind_is_cleared_away(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     assert await registry.renew("orders", "a", generation, Load(), REPORT) is not None
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.hset(KEY, "deregistered-by-it", await client.hget(KEY, "a"))
         assert list(await reported(registry)) == ["a"]
         await registry.deregister("orders", "a", generation)
@@ -258,11 +258,11 @@ async def test_what_an_older_sidecar_left_behind_is_cleared_away(rig: RegistryOn
 
 
 @pytest.mark.redis
-async def test_something_else_in_the_place_of_one_services_reports_hides_no_others(rig: RegistryOn) -> None:
-    registry = await rig.connect()
+async def test_something_else_in_the_place_of_one_services_reports_hides_no_others(backend: RegistryOn) -> None:
+    registry = await backend.connect()
     for service in ("orders", "billing"):
         generation = await registry.register(instance(service=service, ttl_ms=LONG_MS))
         assert await registry.renew(service, "a", generation, Load(), REPORT) is not None
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         await client.set(KEY, "a stranger's")
     assert [each.service for each in await registry.reports()] == ["billing"]

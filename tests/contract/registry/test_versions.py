@@ -9,7 +9,7 @@ from meshq.core.instances import Current, Load, State
 from meshq.core.known_subscriptions import Known
 from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
 from meshq.core.subscription_parsing import parse
-from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, STEP, TTL_MS, RegistryRig, instance, majors, only
+from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, STEP, TTL_MS, RegistryBackend, instance, majors, only
 
 WHOLE = Policy(
     "orders",
@@ -28,7 +28,7 @@ WHOLE = Policy(
 # --- policies -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_policy_is_seen_as_it_was_put(registries: RegistryRig) -> None:
+async def test_a_policy_is_seen_as_it_was_put(registries: RegistryBackend) -> None:
     operator, reader = await registries.connect(), await registries.connect()
     await operator.register(instance(ttl_ms=LONG_MS))
     revisions = [(await reader.snapshot()).revision]
@@ -44,7 +44,7 @@ async def test_a_policy_is_seen_as_it_was_put(registries: RegistryRig) -> None:
     assert revisions == sorted(set(revisions))
 
 
-async def test_every_word_on_a_policy_is_later_than_all_before(registries: RegistryRig) -> None:
+async def test_every_word_on_a_policy_is_later_than_all_before(registries: RegistryBackend) -> None:
     """So that it counts for those who hold to a policy that the registry lost."""
     operator, reader = await registries.connect(), await registries.connect()
     pictures = [await reader.snapshot()]
@@ -56,7 +56,7 @@ async def test_every_word_on_a_policy_is_later_than_all_before(registries: Regis
     assert said == sorted(set(said))
 
 
-async def test_what_was_lost_is_put_back_unless_there_is_something_newer(registries: RegistryRig) -> None:
+async def test_what_was_lost_is_put_back_unless_there_is_something_newer(registries: RegistryBackend) -> None:
     operator, reader = await registries.connect(), await registries.connect()
     generation = await operator.register(instance())
     await operator.deregister("orders", "a", generation)
@@ -80,7 +80,7 @@ async def test_what_was_lost_is_put_back_unless_there_is_something_newer(registr
     assert (await reader.snapshot()).policies == {}
 
 
-async def test_a_policy_needs_no_registration_and_is_none(registries: RegistryRig) -> None:
+async def test_a_policy_needs_no_registration_and_is_none(registries: RegistryBackend) -> None:
     operator, reader = await registries.connect(), await registries.connect()
     await operator.put_policy("orders", WHOLE)
     await operator.put_policy("billing", Policy("billing", sticky="x-user"))
@@ -98,7 +98,7 @@ async def test_a_policy_needs_no_registration_and_is_none(registries: RegistryRi
 # --- callers --------------------------------------------------------------------------------------------------------------
 
 
-async def test_callers_are_known_by_the_major_they_call(registries: RegistryRig) -> None:
+async def test_callers_are_known_by_the_major_they_call(registries: RegistryBackend) -> None:
     caller, reader = await registries.connect(), await registries.connect()
     generation = await reader.register(instance())
     before = await reader.renew("orders", "a", generation, Load())
@@ -117,7 +117,7 @@ async def test_callers_are_known_by_the_major_they_call(registries: RegistryRig)
     assert await reader.callers("shop") == {}
 
 
-async def test_a_caller_is_known_by_the_last_time_it_said_so(registries: RegistryRig) -> None:
+async def test_a_caller_is_known_by_the_last_time_it_said_so(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.called("checkout", ["orders.v1", "orders.v2"])
     first = await registry.callers("orders")
@@ -131,7 +131,7 @@ async def test_a_caller_is_known_by_the_last_time_it_said_so(registries: Registr
 # --- subscriptions --------------------------------------------------------------------------------------------------------
 
 
-async def test_subscriptions_are_known_by_when_an_instance_last_had_them(registries: RegistryRig) -> None:
+async def test_subscriptions_are_known_by_when_an_instance_last_had_them(registries: RegistryBackend) -> None:
     one, other = await registries.connect(), await registries.connect()
     assert await other.subscriptions("orders") == []
     settled, paid = (Known(1, parse({"event": "payments.settled", "path": "/x"}, name), False) for name in "ab")
@@ -152,7 +152,7 @@ async def test_subscriptions_are_known_by_when_an_instance_last_had_them(registr
 
 
 @pytest.mark.parametrize("state", [State.STARTING, State.READY, State.UNHEALTHY, State.PAUSED, State.DRAINING])
-async def test_a_major_that_is_served_is_not_retired(registries: RegistryRig, state: State) -> None:
+async def test_a_major_that_is_served_is_not_retired(registries: RegistryBackend, state: State) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance(version="2.3.1", majors=(1, 2), state=state, ttl_ms=LONG_MS))
     before = await registry.snapshot()
@@ -164,7 +164,7 @@ async def test_a_major_that_is_served_is_not_retired(registries: RegistryRig, st
     assert majors(await registry.snapshot()) == {2: "2.3.1"}
 
 
-async def test_a_suspect_still_serves_and_who_is_down_does_not(registries: RegistryRig) -> None:
+async def test_a_suspect_still_serves_and_who_is_down_does_not(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance("a", "1.0.0"))
     await registry.register(instance("b", "2.0.0", ttl_ms=LONG_MS))
@@ -179,7 +179,7 @@ async def test_a_suspect_still_serves_and_who_is_down_does_not(registries: Regis
     assert majors(await registry.snapshot()) == {1: "1.0.0", 2: "2.0.0"}, "it was not gone, after all"
 
 
-async def test_the_service_goes_with_its_last_major(registries: RegistryRig) -> None:
+async def test_the_service_goes_with_its_last_major(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     for version in ("1.0.0", "2.0.0"):
         generation = await registry.register(instance("a", version))
@@ -199,7 +199,7 @@ async def test_the_service_goes_with_its_last_major(registries: RegistryRig) -> 
     assert majors(await registry.snapshot()) == {2: "2.1.0"}
 
 
-async def test_who_was_down_when_its_service_went_registers_again(registries: RegistryRig) -> None:
+async def test_who_was_down_when_its_service_went_registers_again(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(instance())
     await registries.seen(registry, lambda seen: only(seen).state is State.DOWN, DOWN_WITHIN)
@@ -211,7 +211,7 @@ async def test_who_was_down_when_its_service_went_registers_again(registries: Re
     assert only(await registry.snapshot()).state is State.READY
 
 
-async def test_a_major_that_was_retired_does_not_come_back_by_itself(registries: RegistryRig) -> None:
+async def test_a_major_that_was_retired_does_not_come_back_by_itself(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance("a", "1.0.0"))
     await registry.register(instance("b", "2.0.0", ttl_ms=LONG_MS))
@@ -225,7 +225,7 @@ async def test_a_major_that_was_retired_does_not_come_back_by_itself(registries:
     assert majors(await registry.snapshot()) == {2: "2.0.0"}, "it has another version now"
 
 
-async def test_a_service_that_only_calls_stays_without_its_last_major(registries: RegistryRig) -> None:
+async def test_a_service_that_only_calls_stays_without_its_last_major(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     await registry.register(instance("calls", majors=(), ttl_ms=LONG_MS))
     generation = await registry.register(instance("serves", ttl_ms=LONG_MS))
@@ -235,7 +235,7 @@ async def test_a_service_that_only_calls_stays_without_its_last_major(registries
     assert (only(picture).id, majors(picture)) == ("calls", {})
 
 
-async def test_what_is_not_there_is_retired_already(registries: RegistryRig) -> None:
+async def test_what_is_not_there_is_retired_already(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     assert await registry.retire("orders", 1)
     generation = await registry.register(instance(version="2.0.0", ttl_ms=LONG_MS))
@@ -248,7 +248,7 @@ async def test_what_is_not_there_is_retired_already(registries: RegistryRig) -> 
 # --- the current major ------------------------------------------------------------------------------------------------------
 
 
-async def test_the_latest_record_of_the_current_major_is_kept(registries: RegistryRig) -> None:
+async def test_the_latest_record_of_the_current_major_is_kept(registries: RegistryBackend) -> None:
     writer, other = await registries.connect(), await registries.connect()
     await writer.register(instance(ttl_ms=LONG_MS, workload="orders-v2"))
     picture = await other.snapshot()
@@ -267,7 +267,7 @@ async def test_the_latest_record_of_the_current_major_is_kept(registries: Regist
     assert (await writer.snapshot()).services["orders"].current == later
 
 
-async def test_a_major_that_is_retired_is_current_no_more(registries: RegistryRig) -> None:
+async def test_a_major_that_is_retired_is_current_no_more(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     for version in ("1.0.0", "2.0.0", "3.0.0"):
         generation = await registry.register(instance("a", version))

@@ -15,7 +15,7 @@ import pytest
 
 from meshq import CallError, Problem, Published, Reply, Retry
 from tests.contract.sdk.app import KINDS, Order, Parcel, Receipt, SettledV1, SettledV2
-from tests.contract.sdk.sdk_rig import APIS, WAYS, Rig, World, embedded, servers_at, world
+from tests.contract.sdk.sidecars import APIS, WAYS, SdkClients, SidecarPair, embedded, servers_at, sidecar_pair
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
@@ -39,14 +39,14 @@ def servers(request: pytest.FixtureRequest) -> Iterator[Callable[[Any], Any]]:
 
 
 @pytest.fixture(scope="module", params=WAYS)
-def over(request: pytest.FixtureRequest, servers: Callable[[Any], Any]) -> Iterator[World]:
+def over(request: pytest.FixtureRequest, servers: Callable[[Any], Any]) -> Iterator[SidecarPair]:
     with ExitStack() as stack:
-        yield stack.enter_context(world(request.param, servers))
+        yield stack.enter_context(sidecar_pair(request.param, servers))
 
 
 @pytest.fixture(params=APIS)
-def sdk(request: pytest.FixtureRequest, over: World) -> Rig:
-    return Rig(over, request.param)
+def sdk(request: pytest.FixtureRequest, over: SidecarPair) -> SdkClients:
+    return SdkClients(over, request.param)
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def refused(call: Any) -> Problem:
 # --- bodies and answers -------------------------------------------------------------------------------------------------------
 
 
-async def test_models_and_dataclasses_go_and_come(sdk: Rig) -> None:
+async def test_models_and_dataclasses_go_and_come(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         receipt = await mesh.call("orders", "POST /order", Order(id="ü", amount=3), returns=Receipt)
         assert receipt == Receipt(order="ü", total=6)
@@ -84,12 +84,12 @@ async def test_models_and_dataclasses_go_and_come(sdk: Rig) -> None:
         (None, None, ""),
     ],
 )
-async def test_a_body_arrives_as_what_it_is(sdk: Rig, body: Any, kind: Any, content_type: str) -> None:
+async def test_a_body_arrives_as_what_it_is(sdk: SdkClients, body: Any, kind: Any, content_type: str) -> None:
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", "POST /any", body) == {"body": kind, "type": content_type}
 
 
-async def test_msgpack_by_content_type_both_ways(sdk: Rig) -> None:
+async def test_msgpack_by_content_type_both_ways(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         there = partial(
             mesh.call, "orders", content_type="application/msgpack", headers={"Accept": "application/msgpack"}
@@ -103,7 +103,7 @@ async def test_msgpack_by_content_type_both_ways(sdk: Rig) -> None:
 
 
 @pytest.mark.parametrize("kind", ["model", "dataclass", "dict", "list", "number", "bytes", "text", "none"])
-async def test_every_kind_of_answer(sdk: Rig, kind: str) -> None:
+async def test_every_kind_of_answer(sdk: SdkClients, kind: str) -> None:
     value = KINDS[kind]
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", f"/kinds/{kind}", returns=type(value)) == value
@@ -112,7 +112,7 @@ async def test_every_kind_of_answer(sdk: Rig, kind: str) -> None:
         assert whole.headers["meshq-served-by"].startswith("orders/2.0.0/")
 
 
-async def test_a_reply_has_a_status_and_fields(sdk: Rig) -> None:
+async def test_a_reply_has_a_status_and_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         reply = await mesh.call("orders", "GET /kinds/reply", returns=Reply)
         assert (reply.status, reply.body, reply.content_type) == (201, {"id": 7}, "application/json")
@@ -124,8 +124,8 @@ async def test_a_reply_has_a_status_and_fields(sdk: Rig) -> None:
         assert (await mesh.call("orders", "HEAD /kinds/dict", returns=Reply)).headers["content-length"] == length
 
 
-async def test_large_bodies(sdk: Rig) -> None:
-    body = bytes(range(256)) * (sdk.world.largest // 256)
+async def test_large_bodies(sdk: SdkClients) -> None:
+    body = bytes(range(256)) * (sdk.pair.largest // 256)
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", "POST /raw", body, returns=bytes, timeout=60) == body[::-1]
         for size in (4 * 2**20 + 1, 16 * 2**20 + 1, 20 * 2**20):
@@ -134,7 +134,7 @@ async def test_large_bodies(sdk: Rig) -> None:
         assert await mesh.call("orders", "POST /raw", b"ab", returns=bytes) == b"ba"
 
 
-async def test_fields_go_both_ways(sdk: Rig, run: str) -> None:
+async def test_fields_go_both_ways(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         call = mesh.call("orders", "POST /fields", headers={"X-There": "grün", "X-Empty": ""}, returns=Reply)
         reply = await call
@@ -144,7 +144,7 @@ async def test_fields_go_both_ways(sdk: Rig, run: str) -> None:
         assert reply.body["id"] == reply.headers["meshq-message-id"]
 
 
-async def test_paths_and_queries(sdk: Rig) -> None:
+async def test_paths_and_queries(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         found = await mesh.call("orders", "GET /items/7?limit=3&name=gr%C3%BCn%20tee")
         assert found == {"id": 7, "limit": 3, "name": "grün tee"}
@@ -160,7 +160,7 @@ async def test_paths_and_queries(sdk: Rig) -> None:
 # --- errors -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_an_apps_own_error(sdk: Rig) -> None:
+async def test_an_apps_own_error(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         problem = await refused(mesh.call("orders", "POST /refuse/409"))
         assert (problem.code, problem.status, problem.detail) == ("sold-out", 409, "no tea is left")
@@ -174,7 +174,7 @@ async def test_an_apps_own_error(sdk: Rig) -> None:
         assert (problem.retryable, problem.retry_after) == (True, 2)
 
 
-async def test_validation_says_which_fields(sdk: Rig) -> None:
+async def test_validation_says_which_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         problem = await refused(mesh.call("orders", "POST /order", {"id": 5, "amount": -1}))
         assert (problem.code, problem.status, problem.retryable) == ("invalid", 422, False)
@@ -186,7 +186,7 @@ async def test_validation_says_which_fields(sdk: Rig) -> None:
         assert (problem.code, problem.status, problem.by_mesh) == ("invalid", 502, False)
 
 
-async def test_the_meshs_errors(sdk: Rig, run: str) -> None:
+async def test_the_meshs_errors(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         for call, code, status in [
             (mesh.call("nobody", "/"), "unknown-service", 404),
@@ -223,7 +223,9 @@ async def test_the_meshs_errors(sdk: Rig, run: str) -> None:
         ({"body": {"a": 1}, "content_type": "image/png"}, TypeError),
     ],
 )
-async def test_what_cannot_be_sent_is_said_before_it_is(sdk: Rig, more: dict[str, Any], error: type[Exception]) -> None:
+async def test_what_cannot_be_sent_is_said_before_it_is(
+    sdk: SdkClients, more: dict[str, Any], error: type[Exception]
+) -> None:
     async with sdk.mesh() as mesh:
         with pytest.raises(error):
             await mesh.call("orders", "POST /any", **more)
@@ -232,7 +234,7 @@ async def test_what_cannot_be_sent_is_said_before_it_is(sdk: Rig, more: dict[str
         assert await mesh.call("orders", "/items/1") == {"id": 1, "limit": 10, "name": None}
 
 
-async def test_retries_follow_what_the_mesh_says_inside_the_timeout(sdk: Rig, run: str) -> None:
+async def test_retries_follow_what_the_mesh_says_inside_the_timeout(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         held = partial(mesh.call, "orders", f"POST /broken/{run}")
         problem = await refused(held(retry=Retry(attempts=3, first=0.01)))
@@ -244,7 +246,7 @@ async def test_retries_follow_what_the_mesh_says_inside_the_timeout(sdk: Rig, ru
         assert time.monotonic() - begun < 40  # it does not wait at all: it was told 60 s, and has fewer
 
 
-async def test_one_key_is_handled_once(sdk: Rig, run: str) -> None:
+async def test_one_key_is_handled_once(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         count = partial(mesh.call, "orders", f"POST /count/{run}", idempotency_key=run)
         assert [await count({"a": 1}), await count({"a": 1})] == [{"times": 1}, {"times": 1}]
@@ -254,7 +256,7 @@ async def test_one_key_is_handled_once(sdk: Rig, run: str) -> None:
 # --- durable calls ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_durable_call_and_its_result(sdk: Rig) -> None:
+async def test_a_durable_call_and_its_result(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", "POST /order", Order(id="d", amount=5), returns=Receipt)
         assert await ticket.result(timeout=60) == Receipt(order="d", total=10)
@@ -268,13 +270,13 @@ async def test_a_durable_call_and_its_result(sdk: Rig) -> None:
         assert problem.status == 404
 
 
-async def test_a_durable_call_with_a_key_is_done_once(sdk: Rig, run: str) -> None:
+async def test_a_durable_call_with_a_key_is_done_once(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         tickets = [await mesh.send("orders", f"POST /count/{run}", {}, idempotency_key=run) for _ in range(2)]
         assert [await each.result(timeout=60) for each in tickets] == [{"times": 1}, {"times": 1}]
 
 
-async def test_a_result_that_is_late_and_one_that_never_comes(sdk: Rig, run: str) -> None:
+async def test_a_result_that_is_late_and_one_that_never_comes(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /held/{run}")
         await sdk.seen.count(run, 1)
@@ -283,11 +285,11 @@ async def test_a_result_that_is_late_and_one_that_never_comes(sdk: Rig, run: str
         assert isinstance(late.value, CallError)
         assert await ticket.done() is False
         assert await ticket.cancel() is False  # it has started
-        sdk.world.held.gate(run).set()
+        sdk.pair.held.gate(run).set()
         assert await ticket.result(timeout=60) == "released"
 
 
-async def test_what_has_not_started_is_cancelled(sdk: Rig, run: str) -> None:
+async def test_what_has_not_started_is_cancelled(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /count/{run}", delay=1)
         assert await ticket.cancel() is True
@@ -297,7 +299,7 @@ async def test_what_has_not_started_is_cancelled(sdk: Rig, run: str) -> None:
         assert sdk.seen.of(run) == []
 
 
-async def test_invalid_ones_are_dead_with_the_fields(sdk: Rig) -> None:
+async def test_invalid_ones_are_dead_with_the_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", "POST /order", {"id": "a", "amount": 0})
         problem = await refused(ticket.result(timeout=60))
@@ -306,7 +308,7 @@ async def test_invalid_ones_are_dead_with_the_fields(sdk: Rig) -> None:
         assert (letter["reason"], letter["status"], letter["attempts"]) == ("rejected", 422, 1)
 
 
-async def test_rejected_ones_are_dead_at_once(sdk: Rig, run: str) -> None:
+async def test_rejected_ones_are_dead_at_once(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", f"POST /wrong/{run}")
         problem = await refused(ticket.result(timeout=60))
@@ -317,7 +319,7 @@ async def test_rejected_ones_are_dead_at_once(sdk: Rig, run: str) -> None:
         assert (problem.code, problem.detail, problem.by_mesh) == ("rejected", "no such customer", False)
 
 
-async def test_failed_ones_are_tried_again_and_late_ones_as_late_as_they_say(sdk: Rig, run: str) -> None:
+async def test_failed_ones_are_tried_again_and_late_ones_as_late_as_they_say(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         broken = await mesh.send("orders", f"POST /broken/{run}")
         later = await mesh.send("orders", f"POST /later/{run}-later")
@@ -345,7 +347,7 @@ async def test_failed_ones_are_tried_again_and_late_ones_as_late_as_they_say(sdk
 
 
 @pytest.mark.parametrize("outer", ["outer", "outer-in-thread"])
-async def test_nested_calls_inherit_deadline_and_trace(sdk: Rig, run: str, outer: str) -> None:
+async def test_nested_calls_inherit_deadline_and_trace(sdk: SdkClients, run: str, outer: str) -> None:
     trace = uuid4().hex
     fields = {"traceparent": f"00-{trace}-{'1' * 16}-01", "baggage": "user=1"}
     async with sdk.mesh() as mesh:
@@ -365,7 +367,7 @@ async def test_nested_calls_inherit_deadline_and_trace(sdk: Rig, run: str, outer
 # --- events -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_events_reach_their_handlers_old_ones_upgraded(sdk: Rig, run: str) -> None:
+async def test_events_reach_their_handlers_old_ones_upgraded(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         told = await mesh.publish(
             "payments.settled@2", SettledV2(payment=run, amount=2.5), subject="grün & so", id="e-1"
@@ -385,14 +387,14 @@ async def test_events_reach_their_handlers_old_ones_upgraded(sdk: Rig, run: str)
         assert (await mesh.publish("nobody.listens", {})).subscribers is False
 
 
-async def test_events_that_are_not_what_they_should_be_are_dead(sdk: Rig, run: str) -> None:
+async def test_events_that_are_not_what_they_should_be_are_dead(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         told = await mesh.publish("payments.settled@2", {"payment": run})
         letter = await sdk.dead_letter(told.id)
         assert (letter["reason"], letter["status"]) == ("rejected", 422)
 
 
-async def test_many_events_in_their_order(sdk: Rig, run: str) -> None:
+async def test_many_events_in_their_order(sdk: SdkClients, run: str) -> None:
     events = [{"run": run, "key": f"k{number % 7}", "number": number} for number in range(1200)]
     async with sdk.mesh() as mesh:
         fates: list[Published] = await mesh.publish_many("stock.moved", events, key=lambda event: event["key"])
@@ -407,7 +409,7 @@ async def test_many_events_in_their_order(sdk: Rig, run: str) -> None:
         assert by_key[f"k{at}"] == list(product(range(at, 1200, 7), ("begin", "end")))  # in order, one at a time
 
 
-async def test_some_of_many_are_refused(sdk: Rig, run: str) -> None:
+async def test_some_of_many_are_refused(sdk: SdkClients, run: str) -> None:
     events = [{"run": run, "key": "k" * length, "number": length} for length in (1, 2000, 2)]
     async with sdk.mesh() as mesh:
         many = partial(mesh.publish_many, "stock.moved", events, key=lambda event: event["key"])
@@ -422,7 +424,7 @@ async def test_some_of_many_are_refused(sdk: Rig, run: str) -> None:
         assert await mesh.publish_many("stock.moved", []) == []
 
 
-async def test_filters_patterns_and_every_instance(sdk: Rig, run: str) -> None:
+async def test_filters_patterns_and_every_instance(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         await mesh.publish("parcels.sent", {"run": run}, subject="slow")
         await mesh.publish("parcels.sent", {"run": run}, subject="express")
@@ -436,7 +438,7 @@ async def test_filters_patterns_and_every_instance(sdk: Rig, run: str) -> None:
 # --- who is there -------------------------------------------------------------------------------------------------------------
 
 
-async def test_who_is_there(sdk: Rig) -> None:
+async def test_who_is_there(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         assert {"orders", "checkout"} <= {service.name for service in await mesh.services()}
         found = await mesh.service("orders")
@@ -445,7 +447,7 @@ async def test_who_is_there(sdk: Rig) -> None:
         assert (found.ready, found.stale) == (1, False)
 
 
-async def test_an_instance_speaks_for_itself_and_others_watch(sdk: Rig) -> None:
+async def test_an_instance_speaks_for_itself_and_others_watch(sdk: SdkClients) -> None:
     async with sdk.mesh("orders") as own, sdk.mesh() as mesh:
         await own.describe(metadata={"zone": "a"}, capacity=8)
         said = await own.self()

@@ -19,7 +19,7 @@ PATIENCE = 60.0
 """Seconds that an operation may take here: the machine may be busy."""
 
 
-class StoreRig(ABC):
+class StoreBackend(ABC):
     """One store, empty at the start of the test. A test sets `keeping` before its first client."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class StoreRig(ABC):
         """Let so much time pass."""
 
 
-class EmbeddedStoreRig(StoreRig):
+class EmbeddedStoreBackend(StoreBackend):
     def __init__(self, path: Path | None = None) -> None:
         super().__init__()
         self.clock = ManualClock()
@@ -65,7 +65,7 @@ class EmbeddedStoreRig(StoreRig):
             await hub.end()
 
 
-class RedisStoreRig(StoreRig):
+class RedisStoreBackend(StoreBackend):
     def __init__(self, url: str) -> None:
         super().__init__()
         self.url = url

@@ -15,7 +15,7 @@ from meshq.adapters.redis.store import RedisStore
 from meshq.core.idempotency import MAX_RESULT, Keeping, Key
 from meshq.ports import Once, OnceState, RequestRecord, Store, StoreAway
 from tests.contract.broker.backends import eventually
-from tests.contract.store.backends import LONG, PATIENCE, RedisStoreRig
+from tests.contract.store.backends import LONG, PATIENCE, RedisStoreBackend
 from tests.support.fakes.doubles import turn
 from tests.support.servers.redis import RedisServer
 
@@ -25,8 +25,8 @@ NEW = Once(OnceState.NEW)
 
 
 @pytest.fixture
-def stores(redis_url: str) -> RedisStoreRig:
-    return RedisStoreRig(redis_url)
+def stores(redis_url: str) -> RedisStoreBackend:
+    return RedisStoreBackend(redis_url)
 
 
 def operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
@@ -148,7 +148,7 @@ async def test_a_password_is_in_no_message(fault_redis: RedisServer) -> None:
         await store.close()
 
 
-async def test_what_is_asked_of_a_closed_store_fails(stores: RedisStoreRig) -> None:
+async def test_what_is_asked_of_a_closed_store_fails(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     asked = asyncio.ensure_future(store.start("orders", ["r"]))
     await turn()
@@ -159,7 +159,7 @@ async def test_what_is_asked_of_a_closed_store_fails(stores: RedisStoreRig) -> N
         await store.start("orders", ["r"])
 
 
-async def test_a_cancelled_caller_leaves_the_store_usable(stores: RedisStoreRig) -> None:
+async def test_a_cancelled_caller_leaves_the_store_usable(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     for n in range(20):
         asked = asyncio.ensure_future(store.start("orders", [f"r{n}"]))
@@ -177,7 +177,7 @@ def test_other_schemes_are_refused() -> None:
 # --- what Redis refuses -----------------------------------------------------------------------------------------------------
 
 
-async def test_functions_that_are_gone_are_loaded_again(stores: RedisStoreRig) -> None:
+async def test_functions_that_are_gone_are_loaded_again(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     async with stores.redis() as client:
         for operation in operations(store):
@@ -190,12 +190,12 @@ async def test_functions_that_are_gone_are_loaded_again(stores: RedisStoreRig) -
 
 
 async def test_a_full_redis_refuses_what_is_new_and_serves_the_rest(fault_redis: RedisServer) -> None:
-    rig = RedisStoreRig(fault_redis.url)
-    store = await rig.connect()
+    backend = RedisStoreBackend(fault_redis.url)
+    store = await backend.connect()
     try:
         await store.completed("shop", "r", "orders", b"result", 200)
         assert await store.once(Key("orders", "k", "d"), "a", LONG) == NEW
-        async with rig.redis() as client:
+        async with backend.redis() as client:
             await client.config_set("maxmemory", 1)
             with pytest.raises(
                 StoreAway,
@@ -207,20 +207,20 @@ async def test_a_full_redis_refuses_what_is_new_and_serves_the_rest(fault_redis:
             await client.config_set("maxmemory", 0)
         assert await store.once(Key("orders", "k", "d"), "b", LONG) == NEW
     finally:
-        await rig.close()
+        await backend.close()
 
 
 async def test_a_redis_that_evicts_is_told_of_and_takes_no_handled_key_for_new(
     fault_redis: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    rig = RedisStoreRig(fault_redis.url)
+    backend = RedisStoreBackend(fault_redis.url)
     handled = Key("orders", "handled", "d")
-    async with rig.redis() as client:
+    async with backend.redis() as client:
         used = (await client.info("memory"))["used_memory"]
         await client.config_set("maxmemory-policy", "volatile-lru")
         await client.config_set("maxmemory", used + 4 * 2**20)
         try:
-            store = await rig.connect()
+            store = await backend.connect()
             assert "maxmemory-policy to noeviction" in caplog.text
             assert await store.once(handled, "a", LONG) == NEW
             await store.done(handled, "a", b"yes", 200, LONG)
@@ -232,10 +232,10 @@ async def test_a_redis_that_evicts_is_told_of_and_takes_no_handled_key_for_new(
             await client.config_set("maxmemory", 0)
             assert await store.once(Key("orders", "k", "d"), "a", LONG) == NEW
         finally:
-            await rig.close()
+            await backend.close()
 
 
-async def test_one_call_that_fails_leaves_the_others_alone(stores: RedisStoreRig) -> None:
+async def test_one_call_that_fails_leaves_the_others_alone(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     async with stores.redis() as client:
         await client.rpush("meshq:test:once:{orders}:k", "not what is there")
@@ -254,7 +254,7 @@ async def evaluations(client: Any) -> int:
     return sum(int(stats.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in ("fcall", "fcall_ro"))
 
 
-async def test_calls_of_one_turn_share_a_round_trip(stores: RedisStoreRig) -> None:
+async def test_calls_of_one_turn_share_a_round_trip(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in operations(store)))
     async with stores.redis() as client:
@@ -267,7 +267,7 @@ async def test_calls_of_one_turn_share_a_round_trip(stores: RedisStoreRig) -> No
         assert await evaluations(client) == 5
 
 
-async def test_one_script_call_does_not_grow_without_bound(stores: RedisStoreRig) -> None:
+async def test_one_script_call_does_not_grow_without_bound(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     ids = [f"r{n}" for n in range(3 * MAX_ITEMS)]
     seen = await asyncio.gather(*(store.start("orders", [ident]) for ident in ids))
@@ -278,7 +278,7 @@ async def test_one_script_call_does_not_grow_without_bound(stores: RedisStoreRig
         assert await evaluations(client) == 3
 
 
-async def test_what_waits_is_bounded(stores: RedisStoreRig) -> None:
+async def test_what_waits_is_bounded(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     result = bytes(MAX_RESULT)
     calls = [store.completed("shop", f"r{n}", "orders", result, 200) for n in range(MAX_WAITING // MAX_RESULT + 2)]
@@ -289,7 +289,7 @@ async def test_what_waits_is_bounded(stores: RedisStoreRig) -> None:
     assert await store.request("shop", "r0") == RequestRecord(result, "orders")
 
 
-async def test_the_registry_and_the_store_do_not_share_connections(stores: RedisStoreRig) -> None:
+async def test_the_registry_and_the_store_do_not_share_connections(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     registry = RedisRegistry(stores.url, "test")
     watch = asyncio.ensure_future(registry.changed(0, 90))
@@ -306,7 +306,9 @@ async def test_the_registry_and_the_store_do_not_share_connections(stores: Redis
 # --- keys -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_keys_of_one_service_share_a_slot_and_all_expire_but_offsets_and_counts(stores: RedisStoreRig) -> None:
+async def test_keys_of_one_service_share_a_slot_and_all_expire_but_offsets_and_counts(
+    stores: RedisStoreBackend,
+) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in operations(store)))
     await store.once(Key("orders", "k", "d"), "a", LONG)
@@ -319,7 +321,7 @@ async def test_keys_of_one_service_share_a_slot_and_all_expire_but_offsets_and_c
     assert lasting == {f"meshq:test:{name}" for name in counts}
 
 
-async def test_meshes_are_apart(stores: RedisStoreRig) -> None:
+async def test_meshes_are_apart(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in operations(store)))
     other = RedisStore(stores.url, "other", seconds=PATIENCE)
@@ -336,7 +338,7 @@ PART = 600_000
 """Milliseconds of one part of the window."""
 
 
-async def test_room_is_free_again_when_the_window_has_passed(stores: RedisStoreRig) -> None:
+async def test_room_is_free_again_when_the_window_has_passed(stores: RedisStoreBackend) -> None:
     stores.keeping = Keeping(room=1200)
     store = await stores.connect()
     await store.completed("shop", "r1", "orders", bytes(900), 200)

@@ -8,7 +8,7 @@ import pytest
 
 from meshq.core.idempotency import MAX_ANSWER, MAX_BESIDE_BODY, MAX_RESULT, Keeping, Key
 from meshq.ports import LastTry, Once, OnceState, RequestRecord, Store
-from tests.contract.store.backends import LONG, SHORT, StoreRig
+from tests.contract.store.backends import LONG, SHORT, StoreBackend
 
 NEW, RUNNING, REUSED = Once(OnceState.NEW), Once(OnceState.RUNNING), Once(OnceState.REUSED)
 K = Key("orders", "k", "d")
@@ -36,7 +36,7 @@ async def answered(store: Store, owner: str, answer: bytes = b"yes", scope: str 
 # --- once per key -----------------------------------------------------------------------------------------------------------
 
 
-async def test_the_first_handles_it_and_the_others_get_its_answer(stores: StoreRig) -> None:
+async def test_the_first_handles_it_and_the_others_get_its_answer(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await claim(a, "a") == NEW
     assert await claim(b, "b") == RUNNING
@@ -44,14 +44,14 @@ async def test_the_first_handles_it_and_the_others_get_its_answer(stores: StoreR
     assert [await claim(store, owner) for store, owner in ((a, "a"), (b, "b"))] == [done(b"\x00\xff the answer")] * 2
 
 
-async def test_services_and_keys_are_apart(stores: StoreRig) -> None:
+async def test_services_and_keys_are_apart(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a", "k1") == NEW
     assert await claim(store, "b", "k2") == NEW
     assert await store.once(Key("billing", "k1", "d"), "b", LONG) == NEW
 
 
-async def test_a_claim_is_its_owners_to_renew(stores: StoreRig) -> None:
+async def test_a_claim_is_its_owners_to_renew(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a", lease=SHORT) == NEW
     assert await claim(store, "a", lease=LONG) == NEW
@@ -59,7 +59,7 @@ async def test_a_claim_is_its_owners_to_renew(stores: StoreRig) -> None:
     assert await claim(store, "b") == RUNNING
 
 
-async def test_a_claim_whose_lease_ran_out_is_the_next_ones(stores: StoreRig) -> None:
+async def test_a_claim_whose_lease_ran_out_is_the_next_ones(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a", lease=SHORT) == NEW
     await stores.advance(2 * SHORT)
@@ -72,7 +72,7 @@ async def test_a_claim_whose_lease_ran_out_is_the_next_ones(stores: StoreRig) ->
     assert await claim(store, "c") == done(b"in time")
 
 
-async def test_who_waits_may_take_the_claim_that_it_saw_and_no_later_one(stores: StoreRig) -> None:
+async def test_who_waits_may_take_the_claim_that_it_saw_and_no_later_one(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a") == NEW
     seen = (await store.once(K, "b", LONG)).until_ms
@@ -87,13 +87,13 @@ async def test_who_waits_may_take_the_claim_that_it_saw_and_no_later_one(stores:
     assert await claim(store, "a") == RUNNING
 
 
-async def test_an_answer_is_kept_also_where_its_claim_was_lost(stores: StoreRig) -> None:
+async def test_an_answer_is_kept_also_where_its_claim_was_lost(stores: StoreBackend) -> None:
     store = await stores.connect()
     await answered(store, "a")
     assert await claim(store, "b") == done(b"yes")
 
 
-async def test_a_key_that_was_passed_on_covers_each_body_by_itself(stores: StoreRig) -> None:
+async def test_a_key_that_was_passed_on_covers_each_body_by_itself(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert await claim(store, "a") == NEW
     assert await claim(store, "b", digest="e", each=True) == NEW
@@ -108,7 +108,7 @@ async def test_a_key_that_was_passed_on_covers_each_body_by_itself(stores: Store
     assert await claim(store, "c", digest="f") == REUSED
 
 
-async def test_the_first_answer_stays(stores: StoreRig) -> None:
+async def test_the_first_answer_stays(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a")
     await answered(store, "a", b"first")
@@ -117,7 +117,7 @@ async def test_the_first_answer_stays(stores: StoreRig) -> None:
     assert await claim(store, "a") == done(b"first")
 
 
-async def test_what_was_freed_is_the_next_ones(stores: StoreRig) -> None:
+async def test_what_was_freed_is_the_next_ones(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a")
     await store.free(K, "b")
@@ -126,7 +126,7 @@ async def test_what_was_freed_is_the_next_ones(stores: StoreRig) -> None:
     assert await claim(store, "b", digest="another") == NEW
 
 
-async def test_what_an_attempt_left_is_for_the_next_of_the_same_request(stores: StoreRig) -> None:
+async def test_what_an_attempt_left_is_for_the_next_of_the_same_request(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a")
     await store.free(K, "b", "nothing: the key is another's")
@@ -138,7 +138,7 @@ async def test_what_an_attempt_left_is_for_the_next_of_the_same_request(stores: 
         await store.free(K, owner)
 
 
-async def test_another_body_is_refused_while_it_runs_and_after(stores: StoreRig) -> None:
+async def test_another_body_is_refused_while_it_runs_and_after(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a")
     assert await claim(store, "b", digest="e") == REUSED
@@ -148,7 +148,7 @@ async def test_another_body_is_refused_while_it_runs_and_after(stores: StoreRig)
     assert await claim(store, "b") == done(b"yes")
 
 
-async def test_after_its_window_a_key_is_new(stores: StoreRig) -> None:
+async def test_after_its_window_a_key_is_new(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a", lease=SHORT)
     await answered(store, "a", window=2 * SHORT)
@@ -157,7 +157,7 @@ async def test_after_its_window_a_key_is_new(stores: StoreRig) -> None:
 
 
 @pytest.mark.parametrize("size", [0, MAX_ANSWER + MAX_BESIDE_BODY + 1])
-async def test_of_an_answer_that_cannot_be_kept_the_status_is(stores: StoreRig, size: int) -> None:
+async def test_of_an_answer_that_cannot_be_kept_the_status_is(stores: StoreBackend, size: int) -> None:
     store = await stores.connect()
     await claim(store, "a")
     await store.done(K, "a", bytes(size), 201, LONG)
@@ -165,7 +165,8 @@ async def test_of_an_answer_that_cannot_be_kept_the_status_is(stores: StoreRig, 
     assert await claim(store, "b", digest="e") == REUSED
 
 
-async def test_the_largest_answer_is_kept(stores: StoreRig) -> None:
+@pytest.mark.on_disk
+async def test_the_largest_answer_is_kept(stores: StoreBackend) -> None:
     store = await stores.connect()
     largest = random.Random(1).randbytes(MAX_ANSWER + MAX_BESIDE_BODY)
     await claim(store, "a")
@@ -173,7 +174,8 @@ async def test_the_largest_answer_is_kept(stores: StoreRig) -> None:
     assert await claim(store, "b") == done(largest)
 
 
-async def test_one_service_leaves_room_for_the_answers_of_others(stores: StoreRig) -> None:
+@pytest.mark.on_disk
+async def test_one_service_leaves_room_for_the_answers_of_others(stores: StoreBackend) -> None:
     stores.keeping = Keeping(room=10_000)
     store = await stores.connect()
     for service in ("loose", "looser"):
@@ -186,7 +188,7 @@ async def test_one_service_leaves_room_for_the_answers_of_others(stores: StoreRi
     assert await claim(store, "b") == done(bytes(400))
 
 
-async def test_without_room_only_the_status_is_kept(stores: StoreRig) -> None:
+async def test_without_room_only_the_status_is_kept(stores: StoreBackend) -> None:
     stores.keeping = Keeping(room=1100)
     a, b = await stores.connect(), await stores.connect()
     for scope in ("k1", "k2", "k3"):
@@ -200,7 +202,7 @@ async def test_without_room_only_the_status_is_kept(stores: StoreRig) -> None:
     assert await b.request("shop", "r2") == RequestRecord(bytes(150), "orders")
 
 
-async def test_what_was_not_stored_takes_no_room(stores: StoreRig) -> None:
+async def test_what_was_not_stored_takes_no_room(stores: StoreBackend) -> None:
     stores.keeping = Keeping(room=1200)
     store = await stores.connect()
     await claim(store, "somebody", "taken")
@@ -212,13 +214,13 @@ async def test_what_was_not_stored_takes_no_room(stores: StoreRig) -> None:
     assert await claim(store, "b") == done(bytes(500))
 
 
-async def test_of_two_hundred_at_once_one_handles_it(stores: StoreRig) -> None:
+async def test_of_two_hundred_at_once_one_handles_it(stores: StoreBackend) -> None:
     clients = [await stores.connect() for _ in range(4)]
     seen = await asyncio.gather(*(claim(clients[n % 4], f"owner-{n}") for n in range(200)))
     assert Counter(seen) == {NEW: 1, RUNNING: 199}
 
 
-async def test_on_one_key_what_is_asked_at_once_happens_in_order(stores: StoreRig) -> None:
+async def test_on_one_key_what_is_asked_at_once_happens_in_order(stores: StoreBackend) -> None:
     store = await stores.connect()
     await claim(store, "a", "first")
     await store.free(Key("orders", "first", "d"), "a")  # now Redis knows these scripts
@@ -234,7 +236,7 @@ async def test_on_one_key_what_is_asked_at_once_happens_in_order(stores: StoreRi
 # --- durable calls ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_call_is_known_from_when_it_is_accepted(stores: StoreRig) -> None:
+async def test_a_call_is_known_from_when_it_is_accepted(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     await a.accepted("shop", "orders", ["r1", "r2"], LONG)
     await a.accepted("shop", "orders", [], LONG)
@@ -243,14 +245,14 @@ async def test_a_call_is_known_from_when_it_is_accepted(stores: StoreRig) -> Non
     assert await b.request("other", "r1") is None, "only the caller's own service may see it"
 
 
-async def test_a_call_without_a_result_is_forgotten_in_the_end(stores: StoreRig) -> None:
+async def test_a_call_without_a_result_is_forgotten_in_the_end(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.accepted("shop", "orders", ["r1"], SHORT)
     await stores.advance(2 * SHORT)
     assert await store.request("shop", "r1") is None
 
 
-async def test_a_result_is_there_for_every_instance_of_the_caller(stores: StoreRig) -> None:
+async def test_a_result_is_there_for_every_instance_of_the_caller(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     await a.accepted("shop", "orders", ["r1"], SHORT)
     await a.completed("shop", "r1", "orders", b"\x00result", 200)
@@ -259,7 +261,7 @@ async def test_a_result_is_there_for_every_instance_of_the_caller(stores: StoreR
     assert await b.request("other", "r1") is None
 
 
-async def test_a_result_may_be_quicker_than_the_mark_that_it_was_accepted(stores: StoreRig) -> None:
+async def test_a_result_may_be_quicker_than_the_mark_that_it_was_accepted(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.completed("shop", "r1", "orders", b"result", 200)
     await store.accepted("shop", "orders", ["r1"], SHORT)
@@ -267,7 +269,7 @@ async def test_a_result_may_be_quicker_than_the_mark_that_it_was_accepted(stores
     assert await store.request("shop", "r1") == RequestRecord(b"result", "orders")
 
 
-async def test_the_first_result_stays(stores: StoreRig) -> None:
+async def test_the_first_result_stays(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.completed("shop", "r1", "orders", b"first", 200)
     await store.completed("shop", "r1", "orders", b"second", 500)
@@ -277,7 +279,7 @@ async def test_the_first_result_stays(stores: StoreRig) -> None:
     assert await store.request("shop", "r2") == RequestRecord(None, "orders", status=204)
 
 
-async def test_what_failed_may_be_replayed_and_a_later_result_takes_its_place(stores: StoreRig) -> None:
+async def test_what_failed_may_be_replayed_and_a_later_result_takes_its_place(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.completed("shop", "r1", "orders", b"refused", 422)
     await store.completed("shop", "r1", "orders", b"", 503)
@@ -287,7 +289,7 @@ async def test_what_failed_may_be_replayed_and_a_later_result_takes_its_place(st
     assert await store.request("shop", "r1") == RequestRecord(b"done", "orders")
 
 
-async def test_a_try_is_known_until_another_a_result_or_its_time(stores: StoreRig) -> None:
+async def test_a_try_is_known_until_another_a_result_or_its_time(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.last_try("orders", "r1") is None
     await a.tried("orders", "r1", LastTry(1, 503, 7), LONG)
@@ -299,7 +301,7 @@ async def test_a_try_is_known_until_another_a_result_or_its_time(stores: StoreRi
     assert [await a.last_try("orders", ident) for ident in ("r1", "r2")] == [None, None]
 
 
-async def test_a_result_expires_and_that_there_was_one_later(stores: StoreRig) -> None:
+async def test_a_result_expires_and_that_there_was_one_later(stores: StoreBackend) -> None:
     stores.keeping = Keeping(result=SHORT, tombstone=LONG)
     store = await stores.connect()
     await store.completed("shop", "r1", "orders", b"result", 200)
@@ -311,7 +313,7 @@ async def test_a_result_expires_and_that_there_was_one_later(stores: StoreRig) -
     assert await store.request("shop", "r1") == gone
 
 
-async def test_in_the_end_nothing_is_known_of_a_call(stores: StoreRig) -> None:
+async def test_in_the_end_nothing_is_known_of_a_call(stores: StoreBackend) -> None:
     stores.keeping = Keeping(result=SHORT, tombstone=SHORT)
     store = await stores.connect()
     await store.completed("shop", "r1", "orders", b"result", 200)
@@ -319,7 +321,7 @@ async def test_in_the_end_nothing_is_known_of_a_call(stores: StoreRig) -> None:
     assert await store.request("shop", "r1") is None
 
 
-async def test_beyond_the_bound_nothing_is_known_after_the_result(stores: StoreRig) -> None:
+async def test_beyond_the_bound_nothing_is_known_after_the_result(stores: StoreBackend) -> None:
     stores.keeping = Keeping(result=SHORT, tombstone=LONG, tombstones=2)
     store = await stores.connect()
     for n in range(3):
@@ -329,7 +331,7 @@ async def test_beyond_the_bound_nothing_is_known_after_the_result(stores: StoreR
     assert seen == [RequestRecord(None, "orders", expired=True)] * 2 + [None]
 
 
-async def test_the_largest_result_is_kept_and_of_a_larger_one_the_status(stores: StoreRig) -> None:
+async def test_the_largest_result_is_kept_and_of_a_larger_one_the_status(stores: StoreBackend) -> None:
     store = await stores.connect()
     largest = random.Random(1).randbytes(MAX_RESULT + MAX_BESIDE_BODY)
     await store.completed("shop", "r1", "orders", largest, 200)
@@ -341,14 +343,14 @@ async def test_the_largest_result_is_kept_and_of_a_larger_one_the_status(stores:
 # --- started or cancelled -------------------------------------------------------------------------------------------------------
 
 
-async def test_what_has_started_cannot_be_cancelled(stores: StoreRig) -> None:
+async def test_what_has_started_cannot_be_cancelled(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.start("orders", ["r1", "r2"]) == [True, True]
     assert await b.cancel("orders", "r1") is False
     assert await b.start("orders", ["r1"]) == [True], "another attempt"
 
 
-async def test_what_was_cancelled_does_not_start(stores: StoreRig) -> None:
+async def test_what_was_cancelled_does_not_start(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.cancel("orders", "r2") is True
     assert await a.cancel("orders", "r2") is True
@@ -358,7 +360,7 @@ async def test_what_was_cancelled_does_not_start(stores: StoreRig) -> None:
     assert await b.start("orders", []) == []
 
 
-async def test_either_it_starts_or_it_is_cancelled(stores: StoreRig) -> None:
+async def test_either_it_starts_or_it_is_cancelled(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     ids = [f"r{n}" for n in range(200)]
     cancels = asyncio.gather(*(b.cancel("orders", ident) for ident in ids))
@@ -366,7 +368,7 @@ async def test_either_it_starts_or_it_is_cancelled(stores: StoreRig) -> None:
     assert starts == [not cancelled for cancelled in await cancels]
 
 
-async def test_a_mark_of_a_start_ends_soon_after_the_result(stores: StoreRig) -> None:
+async def test_a_mark_of_a_start_ends_soon_after_the_result(stores: StoreBackend) -> None:
     stores.keeping = Keeping(settled=SHORT)
     store = await stores.connect()
     await store.start("orders", ["r1", "r2"])
@@ -379,7 +381,7 @@ async def test_a_mark_of_a_start_ends_soon_after_the_result(stores: StoreRig) ->
     assert await store.start("orders", ["r3"]) == [False]
 
 
-async def test_marks_end(stores: StoreRig) -> None:
+async def test_marks_end(stores: StoreBackend) -> None:
     stores.keeping = Keeping(started=SHORT, cancelled=SHORT)
     store = await stores.connect()
     await store.start("orders", ["r1"])
@@ -392,7 +394,7 @@ async def test_marks_end(stores: StoreRig) -> None:
 # --- logs -------------------------------------------------------------------------------------------------------------------
 
 
-async def test_one_leads_and_another_when_its_time_is_over(stores: StoreRig) -> None:
+async def test_one_leads_and_another_when_its_time_is_over(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.lead("copy", "a", SHORT) is True
     assert await a.lead("copy", "a", LONG) is True
@@ -405,12 +407,13 @@ async def test_one_leads_and_another_when_its_time_is_over(stores: StoreRig) -> 
     assert await a.lead("copy", "a", LONG) is False
 
 
-async def test_of_many_one_leads(stores: StoreRig) -> None:
+async def test_of_many_one_leads(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert sum(await asyncio.gather(*(store.lead("copy", f"o{n}", LONG) for n in range(50)))) == 1
 
 
-async def test_an_offset_is_the_last_that_was_put(stores: StoreRig) -> None:
+@pytest.mark.on_disk
+async def test_an_offset_is_the_last_that_was_put(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.offset("copy") is None
     for offset in (0, 2**62, -5, 7):
@@ -429,7 +432,7 @@ async def test_an_offset_is_the_last_that_was_put(stores: StoreRig) -> None:
 # --- accounts ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_accounts_are_kept_together_and_go_down_by_themselves(stores: StoreRig) -> None:
+async def test_accounts_are_kept_together_and_go_down_by_themselves(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.spend("gateway", {}) == {}
     assert await a.spend("gateway", {"ann": LONG, "bob": 0.0004}) == {
@@ -491,7 +494,8 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_it_does_what_the_model_does(stores: StoreRig, seed: int) -> None:
+@pytest.mark.on_disk
+async def test_it_does_what_the_model_does(stores: StoreBackend, seed: int) -> None:
     chance = random.Random(seed)
     clients = [await stores.connect() for _ in range(3)]
     model = Model()

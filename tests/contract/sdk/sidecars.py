@@ -65,8 +65,8 @@ def servers_at(broker_url: str, registry_url: str, clock: Clock) -> Servers:
     )
 
 
-class World:
-    """Use: `with world(...)`. What it has is on its own loop; `run` has a coroutine run there."""
+class SidecarPair:
+    """Use: `with sidecar_pair(...)`. What it has is on its own loop; `run` has a coroutine run there."""
 
     def __init__(self, way: str, loop: asyncio.AbstractEventLoop, make: Callable[[Clock], Servers]) -> None:
         self.way = way
@@ -156,12 +156,12 @@ async def _dead_letters(client: Broker, clock: Clock) -> DeadLetters:
 
 
 @contextmanager
-def world(way: str, make: Callable[[Clock], Servers]) -> Iterator[World]:
+def sidecar_pair(way: str, make: Callable[[Clock], Servers]) -> Iterator[SidecarPair]:
     before = os.environ.get("PORT")
     loop = uvloop.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever, name="world")
+    thread = threading.Thread(target=loop.run_forever, name="pair")
     thread.start()
-    found = World(way, loop, make)
+    found = SidecarPair(way, loop, make)
     living = found.living()
     try:
         found.run(living.__aenter__())
@@ -183,20 +183,20 @@ def world(way: str, make: Callable[[Clock], Servers]) -> Iterator[World]:
 # --- one suite over both ------------------------------------------------------------------------------------------------------
 
 
-class Rig:
-    """One world, and the API that the test uses. What `mesh` gives has the methods of Mesh, whichever it is behind them."""
+class SdkClients:
+    """One pair, and the API that the test uses. What `mesh` gives has the methods of Mesh, whichever it is behind them."""
 
-    def __init__(self, world: World, api: str) -> None:
-        self.world = world
+    def __init__(self, pair: SidecarPair, api: str) -> None:
+        self.pair = pair
         self.api = api
 
     @property
     def seen(self) -> Seen:
-        return self.world.seen
+        return self.pair.seen
 
     @asynccontextmanager
     async def mesh(self, service: str = "checkout") -> AsyncIterator[Any]:
-        url, link = self.world.urls[service], self.world.way == "link"
+        url, link = self.pair.urls[service], self.pair.way == "link"
         if self.api == "async":
             async with Mesh(url, link=link) as mesh:
                 yield mesh
@@ -206,7 +206,7 @@ class Rig:
                 await asyncio.to_thread(blocking.close)
 
     async def dead_letter(self, ident: str) -> dict[str, Any]:
-        return await asyncio.to_thread(self.world.run, self.world.dead_letter(ident))
+        return await asyncio.to_thread(self.pair.run, self.pair.dead_letter(ident))
 
 
 class Blocking:
