@@ -13,7 +13,7 @@ import pytest
 
 from meshq.adapters import sqlite
 from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.ports import Publication, Published, RegistryAway, StoreAway
+from meshq.ports import Publication, Published, RegistryAway, ReplyHandler, StoreAway
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness
@@ -77,6 +77,10 @@ class Faults:
     ) -> Fault:
         """Drop publishes that wait for a confirm, and report `outcome` for them."""
         return self._add("publish", pod, exchange, value=outcome, remaining=times)
+
+    def deny(self, exchange: str, key: str, pod: "Pod | None" = None) -> Fault:
+        """Reject publishes with this exchange and routing key, as RabbitMQ does if a permission is missing."""
+        return self._add("denial", pod, f"{exchange} {key}")
 
     def hold_confirms(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> Fault:
         """Let publishes reach the broker, but withhold their confirms until the fault ends."""
@@ -178,7 +182,21 @@ class BrokerProxy:
         if self._pod.running:
             self._reconnecting = asyncio.ensure_future(self.open())
 
+    def open_replies(self, service: str, instance: str, handler: ReplyHandler) -> None:
+        self._reply_handler = handler
+        self._client.open_replies(service, instance, handler)
+
+    def _is_denied(self, publication: Publication) -> bool:
+        exchange, key = publication.exchange, publication.key
+        if not self._faults.hit("denial", self._pod, f"{exchange} {key}"):
+            return False
+        # RabbitMQ gives the reason a moment later, when it closes the channel.
+        asyncio.get_running_loop().call_soon(self._reply_handler.on_refused, exchange, key, "injected denial")
+        return True
+
     def send(self, publication: Publication) -> bool:
+        if self._is_denied(publication):
+            return True
         if blocked := self._faults.hit("send", self._pod):
             if self._client.tell_state not in blocked.on_end:
                 blocked.on_end.append(self._client.tell_state)
@@ -188,6 +206,9 @@ class BrokerProxy:
         return sent
 
     def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+        if self._is_denied(publication):
+            done(Published.REFUSED)
+            return
         if failure := self._faults.hit("publish", self._pod, publication.exchange):
             done(failure.value)
             return

@@ -17,6 +17,7 @@ import meshq_sidecar.app
 from meshq.adapters import choose
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
+from meshq.adapters.embedded.delivery import EmbeddedDelivery, Holder, QueuedMessage
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.tls import SYSTEM
@@ -45,6 +46,20 @@ VIRTUAL_TEST, REAL_TEST = 2 * 24 * 3600.0, 240.0
 class QueueDepth(NamedTuple):
     ready: int
     in_flight: int
+
+
+class NativeDelivery(EmbeddedDelivery):
+    """Delivers the properties of a native AMQP message (`Publication.plain`), which the embedded broker ignores."""
+
+    def __init__(self, entry: QueuedMessage, holder: Holder, body: bytes) -> None:
+        super().__init__(entry, holder, body)
+        if entry.publication.plain is not None:
+            self.content_type = entry.publication.plain.get("content_type", "")
+
+    def properties(self) -> dict[str, Any]:
+        found, native = super().properties(), self.entry.publication.plain or {}
+        headers = found.get("headers", {}) | native.get("headers", {})
+        return found | native | ({"headers": headers} if headers else {})
 
 
 class Harness:
@@ -251,6 +266,7 @@ class Harness:
             if isinstance(clock := self.clock, ManualClock):
                 disk = Disk(patch, self.faults)
                 make_loop = lambda: VirtualLoop(clock, disk.commit)
+                patch.setattr("meshq.adapters.embedded.delivery.EmbeddedDelivery", NativeDelivery)
                 random.seed(0)
                 patch.setattr(os, "urandom", random.Random(0).randbytes)
             patch.setattr(meshq_sidecar.app, "system_resolv_conf", lambda: read_resolv_conf(RESOLV_CONF))
