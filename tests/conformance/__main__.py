@@ -23,7 +23,7 @@ from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
 from meshq.gateway.kube.gateways import FEATURES
 from tests.conformance.cloud import Cloud
 from tests.conformance.node import Node
-from tests.support.rigs.gateway_rig import World
+from tests.support.gateway import RunningGateway
 from tests.support.servers.kubernetes import Cluster, cluster
 
 HERE = Path(__file__).parent
@@ -131,7 +131,7 @@ def prepare(kube: Cluster, port: int) -> None:
 async def run(kube: Cluster, folder: Path, arguments: list[str]) -> int:
     """The exit code of the suite."""
     account = ServiceAccount(kube.url, kube.token, kube.ca)
-    world = World(folder, "kubernetes: {service: infra/gateway, servicePerGateway: true}", account)
+    world = RunningGateway(folder, "kubernetes: {service: infra/gateway, servicePerGateway: true}", account)
     prepare(kube, world.port)
     async with Node(kube, folder, BUILT / "echo-basic") as node:
         ports = {name: node.run(name, namespace) for name, namespace in PODS.items()}

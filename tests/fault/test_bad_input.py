@@ -20,7 +20,7 @@ import pytest
 from meshq.core.message import CONTENT_TYPE, DeadLetter, Response, decode, encode_response
 from tests.data.corpus.malformed_http import CASES
 from tests.support.processes.load import load
-from tests.support.processes.pods import PATIENCE, Answer, Handled, Mesh, Pod, Sidecar, ask, environment, mesh
+from tests.support.processes.pods import PATIENCE, Answer, Handled, Pod, ProcessMesh, Sidecar, ask, environment, mesh
 from tests.support.servers.management import unique
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
@@ -35,7 +35,7 @@ CALL_QUEUE = "meshq.orders.v1.call"
 class World(NamedTuple):
     """One healthy mesh for all tests that do it no lasting harm."""
 
-    mesh: Mesh
+    mesh: ProcessMesh
     vhost: str
     orders: Pod
     shop: Sidecar

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.scene import Scene, lasting, scene
+from tests.fault.deployment import Deployment, deploy, lasting
 from tests.support.processes.pods import Sidecar
 from tests.support.servers.rabbitmq import Cluster, Node
 from tests.support.servers.redis import RedisServer
@@ -30,8 +30,8 @@ Fault = Callable[[], Callable[[], None]]
 class Monkey:
     """Breaks things and mends them: of the broker one at a time, because two of three nodes are what it promises to need."""
 
-    def __init__(self, stage: Scene, cluster: Cluster, redis: RedisServer, seed: int) -> None:
-        self._stage = stage
+    def __init__(self, deployment: Deployment, cluster: Cluster, redis: RedisServer, seed: int) -> None:
+        self._deployment = deployment
         self._cluster = cluster
         self._redis = redis
         self._random = random.Random(seed)
@@ -47,7 +47,7 @@ class Monkey:
                     lasting(self._random.uniform(1, 5))
             finally:
                 self._cluster.restore()
-                self._stage.wait_ready()
+                self._deployment.wait_ready()
 
     @contextmanager
     def _draw(self, faults: dict[str, Fault]) -> Iterator[None]:
@@ -72,13 +72,13 @@ class Monkey:
         }
 
     def _of_the_pods(self) -> dict[str, Fault]:
-        pod = self._random.choice(self._stage.pods)
+        pod = self._random.choice(self._deployment.pods)
         mode = self._random.choice(("garbage", "half", "slow", "503"))
         return {
             "nothing": lambda: _nothing,
             "receiving sidecar killed": lambda: _then(pod.sidecar.kill, lambda: pod.sidecar.start()),
             "receiving sidecar told to stop": lambda: _then(pod.sidecar.terminate, lambda: _again(pod.sidecar)),
-            "sending sidecar killed": lambda: _then(self._stage.shop.kill, lambda: self._stage.shop.start()),
+            "sending sidecar killed": lambda: _then(self._deployment.shop.kill, lambda: self._deployment.shop.start()),
             "app killed": lambda: _then(pod.app.kill, lambda: pod.app.start().wait_ready()),
             "app unwell": lambda: _then(lambda: pod.app.mode(mode), lambda: pod.app.mode("well")),
             "redis killed": lambda: _then(self._redis.kill, self._redis.start),
@@ -122,14 +122,16 @@ def test_everything_at_once_at_random(
     fault_cluster: Cluster, vhost: str, fault_redis: RedisServer, tmp_path: Path
 ) -> None:
     print(f"chaos: SEED={SEED} SECONDS={SECONDS:g}")
-    with scene(fault_cluster.url(vhost), fault_redis.url, tmp_path / "mesh", settings={"retry": "50:1s"}) as stage:
-        monkey = Monkey(stage, fault_cluster, fault_redis, SEED)
-        with stage.load(crowd=stage.crowd()) as history:
+    with deploy(
+        fault_cluster.url(vhost), fault_redis.url, tmp_path / "mesh", settings={"retry": "50:1s"}
+    ) as deployment:
+        monkey = Monkey(deployment, fault_cluster, fault_redis, SEED)
+        with deployment.load(crowd=deployment.crowd()) as history:
             history.wait_for_each(1, within=90)
             print(f"chaos: seconds until the first success: {history.begin_silences()}")
             monkey.run(SECONDS)
             history.wait_for_each(10, within=MOST_SILENT)
-        report = stage.judge(history, duplicates=True, results=False)
+        report = deployment.judge(history, duplicates=True, results=False)
     print(f"chaos: {len(monkey.faults)} faults {dict(Counter(name for _, _, name in monkey.faults))}; {report}")
     silences = {sender: round(silence.seconds, 1) for sender, silence in history.silences.items()}
     print(f"chaos: seconds without a success, at most: {silences}")

@@ -18,8 +18,8 @@ import redis
 from meshq.core import topology
 from meshq.core.names import OPERATOR
 from meshq.core.policy import Policy
+from tests.fault.deployment import lasting
 from tests.fault.hostile import NAME, OfBroker, OfRedis
-from tests.fault.scene import lasting
 from tests.support.processes.pods import Pod, mesh
 from tests.support.registries import put_policies
 from tests.support.servers.processes import wait_for

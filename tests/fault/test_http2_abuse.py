@@ -10,6 +10,7 @@ from h2.settings import SettingCodes
 from meshq.adapters.http.connection import HTTP2
 from meshq.core.http import HttpResponse
 from tests.support.fakes.doubles import until
+from tests.support.gateway import RunningGateway, run
 from tests.support.http2_client import (
     CONTINUATION,
     END_HEADERS,
@@ -22,7 +23,6 @@ from tests.support.http2_client import (
     frame,
 )
 from tests.support.http_tools import PATIENCE, connected, within
-from tests.support.rigs.gateway_rig import World, run
 
 ROUTES = """
 listeners: [{port: PORT, http2: true}]
@@ -66,7 +66,7 @@ async def shown_out(port: int, attack: bytes) -> int:
 
 def test_bad_clients_are_shown_out_and_honest_ones_get_their_answers(tmp_path: Path) -> None:
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             await world.service("orders", lambda exchange: exchange.respond(HttpResponse(200, [], bytes(SIZE))))
 
             async def attack_again(attack: bytes) -> list[int]:

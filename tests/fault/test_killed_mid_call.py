@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.load import Load, assert_nothing_twice, load
-from tests.support.processes.pods import Answer, Mesh, Pod, Sidecar, environment, mesh
+from tests.support.processes.pods import Answer, Pod, ProcessMesh, Sidecar, environment, mesh
 from tests.support.servers.processes import ServerProcess
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
@@ -22,7 +22,7 @@ DEADLINE = 60.0
 
 
 @pytest.fixture
-def cluster_of_pods(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Mesh]:
+def cluster_of_pods(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         yield found
 
@@ -33,7 +33,7 @@ def threads() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def two_orders_and_a_shop(found: Mesh) -> tuple[Pod, Pod, Sidecar]:
+def two_orders_and_a_shop(found: ProcessMesh) -> tuple[Pod, Pod, Sidecar]:
     """Two pods of one service that is called, and the sidecar of who calls it; all ready and known to each other."""
     pods, shop = (found.pod("orders"), found.pod("orders")), found.sidecar("shop")
     for sidecar in (*(pod.sidecar for pod in pods), shop):
@@ -76,7 +76,7 @@ def assert_only_the_affected_failed(calls: Load) -> None:
 # --- pods -----------------------------------------------------------------------------------------------------------------
 
 
-def test_a_killed_caller_is_forgotten_and_its_late_answer_counted(cluster_of_pods: Mesh, tmp_path: Path) -> None:
+def test_a_killed_caller_is_forgotten_and_its_late_answer_counted(cluster_of_pods: ProcessMesh, tmp_path: Path) -> None:
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     url = f"http://127.0.0.1:{shop.port}/v1/call/orders/hold/x"
     program = "import sys, urllib.request; urllib.request.urlopen(sys.argv[1])"
@@ -95,7 +95,7 @@ def test_a_killed_caller_is_forgotten_and_its_late_answer_counted(cluster_of_pod
 
 
 def test_an_app_killed_in_an_unsafe_call_is_a_bad_gateway_and_the_call_not_repeated(
-    cluster_of_pods: Mesh, threads: ThreadPoolExecutor
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
 ) -> None:
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     with load(shop, "orders") as calls:
@@ -112,7 +112,7 @@ def test_an_app_killed_in_an_unsafe_call_is_a_bad_gateway_and_the_call_not_repea
 
 
 def test_an_app_killed_in_a_safe_call_has_it_repeated_by_another_instance(
-    cluster_of_pods: Mesh, threads: ThreadPoolExecutor
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
 ) -> None:
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     with load(shop, "orders") as calls:
@@ -131,7 +131,7 @@ def test_an_app_killed_in_a_safe_call_has_it_repeated_by_another_instance(
 
 @pytest.mark.long
 def test_an_only_app_killed_in_a_safe_call_answers_it_once_restarted(
-    cluster_of_pods: Mesh, threads: ThreadPoolExecutor
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
 ) -> None:
     orders, billing, shop = (
         cluster_of_pods.pod("orders"),
@@ -156,7 +156,9 @@ def test_an_only_app_killed_in_a_safe_call_answers_it_once_restarted(
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_the_called_sidecar_killed_mid_call(cluster_of_pods: Mesh, threads: ThreadPoolExecutor, method: str) -> None:
+def test_the_called_sidecar_killed_mid_call(
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor, method: str
+) -> None:
     """A safe call is answered by the other instance; an unsafe one is refused there, because it may have been done."""
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     with load(shop, "orders") as calls:
@@ -176,7 +178,7 @@ def test_the_called_sidecar_killed_mid_call(cluster_of_pods: Mesh, threads: Thre
     assert_nothing_twice(other.app)
 
 
-def test_the_calling_sidecar_killed_mid_call(cluster_of_pods: Mesh, threads: ThreadPoolExecutor) -> None:
+def test_the_calling_sidecar_killed_mid_call(cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor) -> None:
     """Its caller sees the connection end at once; the app's late answer disturbs nobody."""
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     victim = cluster_of_pods.sidecar("kiosk").wait_ready()
@@ -195,7 +197,9 @@ def test_the_calling_sidecar_killed_mid_call(cluster_of_pods: Mesh, threads: Thr
     assert_nothing_twice(one.app)
 
 
-def test_a_sidecar_told_to_stop_answers_all_it_has_taken(cluster_of_pods: Mesh, threads: ThreadPoolExecutor) -> None:
+def test_a_sidecar_told_to_stop_answers_all_it_has_taken(
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
+) -> None:
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     with load(shop, "orders") as calls:
         held = hold(threads, shop, "POST", "x")
@@ -212,7 +216,7 @@ def test_a_sidecar_told_to_stop_answers_all_it_has_taken(cluster_of_pods: Mesh, 
 
 
 def test_a_calling_sidecar_told_to_stop_waits_for_the_answers_to_its_app(
-    cluster_of_pods: Mesh, threads: ThreadPoolExecutor
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
 ) -> None:
     one, two, shop = two_orders_and_a_shop(cluster_of_pods)
     held = hold(threads, shop, "POST", "x")

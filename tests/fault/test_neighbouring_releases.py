@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.deployment import TARGETS, deploy
 from tests.fault.durable_load import Target
-from tests.fault.scene import TARGETS, scene
 from tests.support.processes.pods import ROOT, ask, environment
 
 NEXT = Path(__file__).parent / "next_release"
@@ -53,26 +53,30 @@ def test_neighbouring_releases_lose_nothing(
 ) -> None:
     """Calls with and without an answer, results, events, in order and not; then the events once more, from their log."""
     receiving, sending = ({}, other) if sender else (other, {})
-    with scene(
+    with deploy(
         broker_url,
         redis_url,
         tmp_path / "mesh",
         shop={"log_events": LOGGED},
         environment=receiving,
         shop_environment=sending,
-    ) as stage:
-        with stage.load(*TARGETS, WAITED) as history:
+    ) as deployment:
+        with deployment.load(*TARGETS, WAITED) as history:
             history.wait_for_more(200)
-        stage.judge(history, duplicates=False)
+        deployment.judge(history, duplicates=False)
         assert history.answers["200"] > 0, history.answers
 
         wanted = {"event": LOGGED, "path": "/again", "mode": "replay", "from": "first"}
         made = ask(
-            stage.one.sidecar.port, "/v1/subscriptions/again", "PUT", {"Meshq-Api": "1"}, json.dumps(wanted).encode()
+            deployment.one.sidecar.port,
+            "/v1/subscriptions/again",
+            "PUT",
+            {"Meshq-Api": "1"},
+            json.dumps(wanted).encode(),
         )
         assert made.status == 201, made.body
         sent = set(history.order[SETTLED])
         assert sent
-        stage.one.sidecar.wait(
-            lambda: sent <= {each.headers["x-id"] for each in stage.one.app.handled("/again")}, "the logged events"
+        deployment.one.sidecar.wait(
+            lambda: sent <= {each.headers["x-id"] for each in deployment.one.app.handled("/again")}, "the logged events"
         )

@@ -18,7 +18,7 @@ from tests.fault.test_signals_faults import fronted
 from tests.support.fakes.http_node import Told
 from tests.support.fakes.kube_api import KubeApi, serving
 from tests.support.operations import EVENTS_A_DAY, SEED, drawn
-from tests.support.processes.pods import Mesh, Pod, Sidecar, mesh
+from tests.support.processes.pods import Pod, ProcessMesh, Sidecar, mesh
 from tests.support.processes.signals import in_a_thread
 from tests.support.registries import put_policies
 from tests.support.servers.rabbitmq import Cluster
@@ -39,7 +39,7 @@ class Shop:
 
     deployments = {"orders-v1": "orders.v1", "orders-v2": "orders.v2", "billing": "billing.v1"}  # noqa: RUF012
 
-    def __init__(self, found: Mesh, redis: RedisServer, chance: random.Random) -> None:
+    def __init__(self, found: ProcessMesh, redis: RedisServer, chance: random.Random) -> None:
         self.api = KubeApi()
         self.story: list[str] = []
         self.answers = Counter[int]()

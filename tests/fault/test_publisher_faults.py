@@ -14,7 +14,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.core.topology import CALLS, Binding, Queue, Topology
 from meshq.ports import Published
 from tests.contract.broker.backends import SECONDS, eventually, message, published, queue
-from tests.fault.scene import leaders, wait_kept
+from tests.fault.deployment import leaders, wait_kept
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster, Node
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes.pods import Mesh, Pod, Sidecar, ask, mesh
+from tests.support.processes.pods import Pod, ProcessMesh, Sidecar, ask, mesh
 from tests.support.servers.faketime import SteppedClock
 from tests.support.servers.redis import RedisServer
 
@@ -19,12 +19,12 @@ API = {"Meshq-Api": "1"}
 
 
 @pytest.fixture
-def world(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[Mesh]:
+def world(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, fault_redis.url, tmp_path / "mesh") as found:
         yield found
 
 
-def orders_and_shop(world: Mesh) -> tuple[Pod, Sidecar]:
+def orders_and_shop(world: ProcessMesh) -> tuple[Pod, Sidecar]:
     orders, shop = world.pod("orders"), world.sidecar("shop")
     orders.sidecar.wait_ready()
     shop.wait_ready()
@@ -47,7 +47,7 @@ def self_of(sidecar: Sidecar) -> dict[str, Any]:
     return found
 
 
-def test_calls_and_lookups_go_on_without_redis(world: Mesh, fault_redis: RedisServer) -> None:
+def test_calls_and_lookups_go_on_without_redis(world: ProcessMesh, fault_redis: RedisServer) -> None:
     orders, shop = orders_and_shop(world)
     fault_redis.kill()
     for sidecar in (orders.sidecar, shop):
@@ -68,7 +68,7 @@ def test_calls_and_lookups_go_on_without_redis(world: Mesh, fault_redis: RedisSe
 
 
 @pytest.mark.long
-def test_five_minutes_without_redis_fail_no_call_and_no_lookup(world: Mesh, fault_redis: RedisServer) -> None:
+def test_five_minutes_without_redis_fail_no_call_and_no_lookup(world: ProcessMesh, fault_redis: RedisServer) -> None:
     orders, shop = orders_and_shop(world)
     fault_redis.kill()
     until, answered = time.monotonic() + 300, 0
@@ -86,7 +86,7 @@ def test_five_minutes_without_redis_fail_no_call_and_no_lookup(world: Mesh, faul
 
 
 @pytest.mark.long
-def test_a_redis_that_is_there_and_silent_is_away(world: Mesh, fault_redis: RedisServer) -> None:
+def test_a_redis_that_is_there_and_silent_is_away(world: ProcessMesh, fault_redis: RedisServer) -> None:
     orders, shop = orders_and_shop(world)
     fault_redis.pause()
     try:
@@ -103,7 +103,7 @@ def test_a_redis_that_is_there_and_silent_is_away(world: Mesh, fault_redis: Redi
 
 
 def test_a_sidecar_that_starts_without_redis_serves_the_picture_from_its_disk(
-    world: Mesh, fault_redis: RedisServer
+    world: ProcessMesh, fault_redis: RedisServer
 ) -> None:
     _, shop = orders_and_shop(world)
     shop.stop()
@@ -119,7 +119,7 @@ def test_a_sidecar_that_starts_without_redis_serves_the_picture_from_its_disk(
     assert self_of(shop)["picture"]["fromDisk"] is False
 
 
-def test_what_others_could_have_written_is_not_served(world: Mesh, fault_redis: RedisServer) -> None:
+def test_what_others_could_have_written_is_not_served(world: ProcessMesh, fault_redis: RedisServer) -> None:
     orders, shop = orders_and_shop(world)
     for sidecar in (orders.sidecar, shop):  # both write that file
         sidecar.stop()

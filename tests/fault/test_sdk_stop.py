@@ -66,7 +66,7 @@ class App:
         wait_for(lambda: len(self.lines(what)) >= number, SECONDS, f"{number} times {what}", poll=0.01)
 
 
-class Scene(NamedTuple):
+class ServedApp(NamedTuple):
     app: App
     sidecar: pods.Sidecar
 
@@ -76,7 +76,7 @@ REAL = [pytest.param(("link", "rabbitmq"), marks=[pytest.mark.rabbitmq, pytest.m
 
 
 @pytest.fixture(params=EMBEDDED + REAL)
-def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Scene]:
+def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp]:
     way, broker = request.param
     urls = ("embedded:", "embedded:")
     if broker == "rabbitmq":
@@ -89,7 +89,7 @@ def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Scene]:
         app.process.start()
         try:
             sidecar.wait_ready()
-            yield Scene(app, sidecar)
+            yield ServedApp(app, sidecar)
         finally:
             app.process.kill()
 
@@ -115,7 +115,7 @@ async def results(sidecar: pods.Sidecar, idents: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
-def test_what_runs_finishes_and_the_rest_goes_back(scene: Scene, number: signal.Signals) -> None:
+def test_what_runs_finishes_and_the_rest_goes_back(scene: ServedApp, number: signal.Signals) -> None:
     app, sidecar = scene
     idents = asyncio.run(sent(sidecar))
     app.wait_lines("begin", app.at_once)
@@ -141,7 +141,7 @@ def test_what_runs_finishes_and_the_rest_goes_back(scene: Scene, number: signal.
 
 
 @pytest.mark.parametrize("scene", EMBEDDED, indirect=True)
-def test_a_second_signal_ends_it_at_once_and_still_nothing_is_lost(scene: Scene) -> None:
+def test_a_second_signal_ends_it_at_once_and_still_nothing_is_lost(scene: ServedApp) -> None:
     app, sidecar = scene
     idents = asyncio.run(sent(sidecar))
     app.wait_lines("begin", app.at_once)

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from tests.support.fakes.http_node import Asked, Told, telling
-from tests.support.processes.pods import PATIENCE, Mesh, mesh
+from tests.support.processes.pods import PATIENCE, ProcessMesh, mesh
 from tests.support.processes.signals import AT_ONCE, Keda, Signals, Stubs, signals, stubs
 from tests.support.servers.management import Management
 from tests.support.servers.processes import LOOPBACK, wait_for
@@ -72,7 +72,7 @@ def stub(tmp_path_factory: pytest.TempPathFactory) -> Stubs:
 
 
 @contextmanager
-def workers(broker_url: str, registry_url: str, folder: Path) -> Iterator[Mesh]:
+def workers(broker_url: str, registry_url: str, folder: Path) -> Iterator[ProcessMesh]:
     """A mesh with REPLICAS of a service that has nothing to do, which stay for longer than a test takes."""
     with mesh(broker_url, registry_url, folder / "mesh") as found:
         pods = [found.pod("worker") for _ in range(REPLICAS)]

@@ -24,7 +24,7 @@ from typing import Any
 
 from ruamel.yaml import YAML
 
-from tests.support.processes.pods import PATIENCE, Mesh, Sidecar, ask, environment, mesh
+from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, ask, environment, mesh
 from tests.support.servers.find import own_rabbitmq, own_redis
 from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
 from tests.support.servers.rabbitmq import Cluster
@@ -133,7 +133,7 @@ RATES = ["old to old", "old to HTTP", "HTTP to HTTP", "HTTP to old"]
 
 
 class Shop:
-    def __init__(self, cluster: Cluster, found: Mesh, folder: Path, names: Sequence[str]) -> None:
+    def __init__(self, cluster: Cluster, found: ProcessMesh, folder: Path, names: Sequence[str]) -> None:
         self._management, self._mesh = cluster.management, found
         self._vhost = cluster.new_vhost()
         urls = {"MESHQ_BROKER_URL": cluster.url(self._vhost), "MESHQ_MANAGEMENT_URL": cluster.management_url}

@@ -11,8 +11,8 @@ import pytest
 from meshq.core.http import HttpResponse
 from meshq.ports import Exchange
 from tests.support.browser import browser_page
+from tests.support.gateway import RunningGateway, run
 from tests.support.http_tools import PATIENCE, Handler
-from tests.support.rigs.gateway_rig import World, run
 from tests.support.servers.processes import LOOPBACK
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def browse(tmp_path: Path, visit: Callable[["Page", Answer], None], *, scripts: 
             visit(page, answer)
 
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             handler, loop = Handler(), asyncio.get_running_loop()
             await world.service("reports", handler)
             await world.service("shop", form)

@@ -17,9 +17,9 @@ from meshq.adapters.kubernetes import ServiceAccount
 from meshq.gateway.kube.gateways import FEATURES
 from meshq.gateway.kube.objects import CLASSES
 from tests.support.documents import code_blocks
+from tests.support.gateway import RunningGateway, becomes, run
 from tests.support.http_tools import connected, within
 from tests.support.processes.pods import PATIENCE, ROOT
-from tests.support.rigs.gateway_rig import World, becomes, run
 from tests.support.servers.kubernetes import GATEWAY_API, Cluster
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 
@@ -124,7 +124,7 @@ def test_objects_lead_requests_and_learn_in_their_status_what_became_of_them(
 ) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
-    world = World(tmp_path, "kubernetes: {service: infra/gateway}", account)
+    world = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
     secure = free_port()
     front = service("infra", "gateway", {80: world.port, 443: secure})
     front["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # more than a status may have
@@ -197,7 +197,7 @@ def test_objects_lead_requests_and_learn_in_their_status_what_became_of_them(
 
 def test_each_gateway_may_have_an_address_of_its_own(kube: Cluster, account: ServiceAccount, tmp_path: Path) -> None:
     text = "kubernetes: {service: infra/gateway, servicePerGateway: true}"
-    world = World(tmp_path, text, account)
+    world = RunningGateway(tmp_path, text, account)
     kube.apply(service("infra", "gateway", {80: world.port}))
     names = ("first", "second")
     spec = {**GATEWAY["spec"], "listeners": GATEWAY["spec"]["listeners"][:1]}
@@ -232,7 +232,7 @@ def test_each_gateway_may_have_an_address_of_its_own(kube: Cluster, account: Ser
             await becomes(lambda: gone("first"))
             assert (await world.ask("GET /second", port=second)).status == 200
         await does(kube.kubectl, "delete", "gateway", "second", "--namespace=infra")
-        async with World(tmp_path, text, account):
+        async with RunningGateway(tmp_path, text, account):
             await becomes(lambda: gone("second"))
 
     async def gone(name: str) -> bool:
@@ -244,7 +244,7 @@ def test_each_gateway_may_have_an_address_of_its_own(kube: Cluster, account: Ser
 def test_a_class_says_what_there_is_in_the_words_of_the_installed_gateway_api(
     kube: Cluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
-    world = World(tmp_path, "kubernetes: {service: infra/gateway}", account)
+    world = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
     definition = next(each for each in json.loads(GATEWAY_API.read_text()) if each["metadata"]["name"] == CLASSES)
     schema = definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"]["properties"]
     texts = {"type": "array", "x-kubernetes-list-type": "set"}

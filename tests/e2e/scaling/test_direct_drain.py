@@ -15,7 +15,7 @@ from meshq.scaling.app import instances
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
 from tests.support.fakes.kube_api import KubeApi, serving
 from tests.support.fakes.signals import ToldSignals, signal
-from tests.support.processes.pods import Mesh, mesh
+from tests.support.processes.pods import ProcessMesh, mesh
 from tests.support.servers.processes import wait_for
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
@@ -26,7 +26,7 @@ PATIENCE = 90.0
 
 
 @pytest.fixture
-def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Mesh]:
+def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         yield found
 
@@ -34,7 +34,7 @@ def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Mesh]:
 class Scaling:
     """A pass over the registry's present picture whenever the test looks."""
 
-    def __init__(self, world: Mesh, kubernetes: Kubernetes) -> None:
+    def __init__(self, world: ProcessMesh, kubernetes: Kubernetes) -> None:
         clock = SystemClock()
         self.signals = ToldSignals()
         self.signals.leading = True
@@ -56,7 +56,7 @@ async def _made(access: ServiceAccount) -> Kubernetes:
 
 
 @pytest.mark.long
-def test_a_replica_goes_when_its_message_is_done(world: Mesh, tmp_path: Path) -> None:
+def test_a_replica_goes_when_its_message_is_done(world: ProcessMesh, tmp_path: Path) -> None:
     api = KubeApi()
     api.add("orders", 2)
     pods = api.deployments["orders"].pods

@@ -23,7 +23,7 @@ import trustme
 from meshq.core.scaling.values import EVERY
 from tests.support.fakes.kube_api import KubeApi, serving
 from tests.support.processes.cli import Desk
-from tests.support.processes.pods import PATIENCE, Mesh, Sidecar, environment, mesh
+from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, environment, mesh
 from tests.support.processes.signals import AT_ONCE, EXTERNAL, Keda, Served, Signals, Stubs, in_a_thread, signals, stubs
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, listening, wait_for
 from tests.support.servers.rabbitmq import Cluster
@@ -47,7 +47,7 @@ PUSHED = EVERY / 2
 
 
 class Scene(NamedTuple):
-    mesh: Mesh
+    mesh: ProcessMesh
     caller: Sidecar
     desk: Desk
     """That reaches the mesh directly."""
@@ -107,7 +107,7 @@ def variables(settings: dict[str, str]) -> dict[str, str]:
     return {f"MESHQ_{name.upper()}": value for name, value in settings.items()}
 
 
-def fall_asleep(mesh: Mesh, desk: Desk, folder: Path, *services: str) -> None:
+def fall_asleep(mesh: ProcessMesh, desk: Desk, folder: Path, *services: str) -> None:
     """They ran once, may be without replicas, and are."""
     pods = [mesh.pod(service) for service in services]
     for pod, service in zip(pods, services, strict=True):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.pods import PATIENCE, Answer, Handled, Mesh, Sidecar, ask, environment, mesh
+from tests.support.processes.pods import PATIENCE, Answer, Handled, ProcessMesh, Sidecar, ask, environment, mesh
 from tests.support.servers.processes import ServerProcess, wait_for
 
 DURABLY = {"Prefer": "respond-async"}
@@ -39,7 +39,7 @@ class LinkedApp:
 class Pod:
     """One service: a sidecar on which nothing is set of its app, and the app's processes."""
 
-    def __init__(self, found: Mesh) -> None:
+    def __init__(self, found: ProcessMesh) -> None:
         self._folder = found.folder
         self.sidecar = found.sidecar("orders", app_concurrency="32", retry="5:100ms")
         self.apps: list[LinkedApp] = []

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.pods import Mesh, Sidecar, ask, mesh
+from tests.support.processes.pods import ProcessMesh, Sidecar, ask, mesh
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
 @pytest.fixture
-def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Mesh]:
+def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         yield found
 
@@ -33,7 +33,7 @@ def wait_for_ready(caller: Sidecar, *versions: str) -> None:
 
 
 @pytest.mark.long
-def test_a_new_major_takes_over_when_the_old_one_has_ended(world: Mesh) -> None:
+def test_a_new_major_takes_over_when_the_old_one_has_ended(world: ProcessMesh) -> None:
     old = world.pod("orders", service_version="1.0.0")
     shop = world.sidecar("shop")
     old.sidecar.wait_ready()
@@ -53,7 +53,7 @@ def test_a_new_major_takes_over_when_the_old_one_has_ended(world: Mesh) -> None:
     assert majors(shop, 20) == {"2"}
 
 
-def test_majors_of_one_deployment_share_the_calls_while_they_replace_each_other(world: Mesh) -> None:
+def test_majors_of_one_deployment_share_the_calls_while_they_replace_each_other(world: ProcessMesh) -> None:
     shop = world.sidecar("shop")
     pods = [world.pod("orders", service_version=version, workload="orders") for version in ("1.0.0", "2.0.0")]
     for sidecar in (shop, *(pod.sidecar for pod in pods)):

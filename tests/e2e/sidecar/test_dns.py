@@ -15,7 +15,7 @@ import dns.resolver
 import pytest
 
 from tests.e2e.sidecar.namespaces import in_namespaces
-from tests.support.processes.pods import PATIENCE, Mesh, Sidecar, ask, mesh
+from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, ask, mesh
 from tests.support.servers.processes import LOOPBACK, NoServer, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
@@ -37,7 +37,7 @@ def short(port: int, *words: str) -> list[str]:
 
 
 class World:
-    def __init__(self, found: Mesh) -> None:
+    def __init__(self, found: ProcessMesh) -> None:
         self.mesh = found
         self.old = found.pod("orders", service_version="1.4.0")
         self.new = found.pod("orders", service_version="2.3.1")

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.processes.pods import Answer, Mesh, Pod, Sidecar, ask, mesh
+from tests.support.processes.pods import Answer, Pod, ProcessMesh, Sidecar, ask, mesh
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
@@ -19,7 +19,7 @@ API = {"Meshq-Api": "1"}
 
 
 class World(NamedTuple):
-    mesh: Mesh
+    mesh: ProcessMesh
     orders: Pod
     """It takes keys, and tries everything twice."""
     shop: Pod
@@ -160,13 +160,13 @@ def test_a_sidecar_that_was_stopped_meanwhile_misses_no_result(world: World) -> 
 
 
 @pytest.fixture
-def own_mesh(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[Mesh]:
+def own_mesh(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[ProcessMesh]:
     """With a Redis that may be broken."""
     with mesh(broker_url, fault_redis.new_database(), tmp_path / "mesh") as found:
         yield found
 
 
-def test_without_the_store_calls_are_still_taken(own_mesh: Mesh, fault_redis: RedisServer) -> None:
+def test_without_the_store_calls_are_still_taken(own_mesh: ProcessMesh, fault_redis: RedisServer) -> None:
     orders, shop = own_mesh.pod("orders"), own_mesh.sidecar("shop")
     ready(orders.sidecar, shop)
     fault_redis.kill()

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.processes.dev_mesh import echo, free_ports, meshq, running, write_mesh
-from tests.support.processes.pods import Answer, Mesh, Pod, Sidecar, ask, mesh
+from tests.support.processes.pods import Answer, Pod, ProcessMesh, Sidecar, ask, mesh
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
@@ -18,7 +18,7 @@ BATCH = {"Content-Type": "application/cloudevents-batch+json"}
 
 
 class World(NamedTuple):
-    mesh: Mesh
+    mesh: ProcessMesh
     payments: Sidecar
     """It logs payments.settled."""
     shop: Pod

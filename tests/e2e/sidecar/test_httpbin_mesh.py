@@ -21,7 +21,7 @@ VERSION = "0.10.4"
 WAYS = [Way.PATH, Way.HOST, Way.PROXY, Way.PORT]
 
 
-class Mesh(NamedTuple):
+class HttpbinPorts(NamedTuple):
     httpbin: int
     port: int
     """Of the calling side's sidecar."""
@@ -47,7 +47,7 @@ def httpbin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 @contextmanager
-def on_rabbitmq(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> Iterator[Mesh]:
+def on_rabbitmq(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> Iterator[HttpbinPorts]:
     cluster: Cluster = request.getfixturevalue("rabbitmq")
     databases: RedisDatabases = request.getfixturevalue("redis_server")
     vhost, intercepted = cluster.new_vhost(), free_port()
@@ -55,12 +55,12 @@ def on_rabbitmq(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> I
         called = found.sidecar("httpbin", service_version=VERSION, app_port=str(httpbin))
         caller = found.sidecar("caller", intercept=f"{intercepted}=httpbin@0")
         _wait_for_both(caller, called)
-        yield Mesh(httpbin, caller.port, intercepted)
+        yield HttpbinPorts(httpbin, caller.port, intercepted)
     cluster.delete_vhost(vhost)
 
 
 @contextmanager
-def on_embedded(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> Iterator[Mesh]:
+def on_embedded(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> Iterator[HttpbinPorts]:
     ports = [free_port() for _ in range(7)]
     caller = {
         "MESHQ_SERVICE": "caller",
@@ -81,7 +81,7 @@ def on_embedded(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> I
     process.start()
     try:
         wait_for(lambda: _calls_pass(ports[0]), PATIENCE, f"a call through {process.log}", poll=0.05)
-        yield Mesh(httpbin, ports[0], ports[2])
+        yield HttpbinPorts(httpbin, ports[0], ports[2])
     finally:
         process.stop()
 
@@ -104,12 +104,14 @@ def _calls_pass(port: int) -> bool:
     scope="module",
     params=[pytest.param(on_rabbitmq, marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]), on_embedded],
 )
-def through(request: pytest.FixtureRequest, httpbin: int, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
+def through(
+    request: pytest.FixtureRequest, httpbin: int, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[HttpbinPorts]:
     with request.param(httpbin, request, tmp_path_factory.mktemp("mesh")) as found:
         yield found
 
 
-def differences(case: Case, way: Way, through: Mesh) -> list[str]:
+def differences(case: Case, way: Way, through: HttpbinPorts) -> list[str]:
     port = through.intercepted if way is Way.PORT else through.port
     host = app_host(way, port)
     try:
@@ -121,7 +123,7 @@ def differences(case: Case, way: Way, through: Mesh) -> list[str]:
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.value)
-def test_an_app_and_its_caller_see_no_difference(through: Mesh, way: Way) -> None:
+def test_an_app_and_its_caller_see_no_difference(through: HttpbinPorts, way: Way) -> None:
     """One after the other: some cases seed httpbin's generator."""
     assert len(CASES) >= 80
     found = [difference for case in CASES for difference in differences(case, way, through)]

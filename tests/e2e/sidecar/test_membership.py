@@ -14,7 +14,7 @@ import pytest
 from meshq.adapters import choose
 from meshq.adapters.clock import SystemClock
 from meshq.ports import Registry
-from tests.support.processes.pods import PATIENCE, Answer, Mesh, Pod, Sidecar, ask, mesh
+from tests.support.processes.pods import PATIENCE, Answer, Pod, ProcessMesh, Sidecar, ask, mesh
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
@@ -23,12 +23,12 @@ T = TypeVar("T")
 
 
 @pytest.fixture
-def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Mesh]:
+def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         yield found
 
 
-def orders_and_shop(world: Mesh, **settings: str) -> tuple[Pod, Sidecar]:
+def orders_and_shop(world: ProcessMesh, **settings: str) -> tuple[Pod, Sidecar]:
     """An app that is called, and one that looks."""
     orders, shop = world.pod("orders", **settings), world.sidecar("shop")
     orders.sidecar.wait_ready()
@@ -53,7 +53,7 @@ def self_of(sidecar: Sidecar) -> dict[str, Any]:
     return found
 
 
-def operator(world: Mesh, work: Callable[[Registry], Awaitable[T]]) -> T:
+def operator(world: ProcessMesh, work: Callable[[Registry], Awaitable[T]]) -> T:
     async def inside() -> T:
         registry = choose.registry(world.registry_url, "default", SystemClock())
         try:
@@ -72,7 +72,7 @@ def send(shop: Sidecar, path: str) -> None:
 # --- what it says of itself ---------------------------------------------------------------------------------------------------
 
 
-def test_others_see_where_it_is_and_what_it_says_of_itself(world: Mesh) -> None:
+def test_others_see_where_it_is_and_what_it_says_of_itself(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     found = seen(shop, "orders")
     address, _, port = found["endpoints"]["http"].rpartition(":")
@@ -92,7 +92,7 @@ def test_others_see_where_it_is_and_what_it_says_of_itself(world: Mesh) -> None:
     assert orders.app.most_at_once() == 2
 
 
-def test_a_read_waits_until_something_changed(world: Mesh) -> None:
+def test_a_read_waits_until_something_changed(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     index = ask(shop.port, "/v1/services").headers["Meshq-Index"]
     with ThreadPoolExecutor(1) as threads:
@@ -105,7 +105,7 @@ def test_a_read_waits_until_something_changed(world: Mesh) -> None:
     assert shop.metric("waiting_reads") == 0
 
 
-def test_a_read_waits_also_while_the_sidecar_drains(world: Mesh) -> None:
+def test_a_read_waits_also_while_the_sidecar_drains(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     with ThreadPoolExecutor(2) as threads:
         call = threads.submit(shop.call, "orders@1", "/hold/gate")
@@ -121,7 +121,7 @@ def test_a_read_waits_also_while_the_sidecar_drains(world: Mesh) -> None:
         assert read.result(PATIENCE).headers["Meshq-Index"] == index
 
 
-def test_it_is_gone_at_once_after_a_clean_stop(world: Mesh) -> None:
+def test_it_is_gone_at_once_after_a_clean_stop(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     orders.sidecar.terminate()
     orders.sidecar.wait_exit()
@@ -131,7 +131,7 @@ def test_it_is_gone_at_once_after_a_clean_stop(world: Mesh) -> None:
 
 
 @pytest.mark.long
-def test_one_that_is_killed_is_suspect_and_then_down(world: Mesh) -> None:
+def test_one_that_is_killed_is_suspect_and_then_down(world: ProcessMesh) -> None:
     """After a lease of 15 s, and one lease later. Others use the machine too, so it may take some seconds more."""
     orders, shop = orders_and_shop(world)
     killed = time.monotonic()
@@ -144,7 +144,7 @@ def test_one_that_is_killed_is_suspect_and_then_down(world: Mesh) -> None:
 # --- pauses and drains ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_paused_instance_takes_nothing_and_resumes_by_itself(world: Mesh) -> None:
+def test_a_paused_instance_takes_nothing_and_resumes_by_itself(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     paused = time.monotonic()
     assert tell(orders.sidecar, "/pause", {"reason": "lunch", "for": "15s"}).status == 200
@@ -160,7 +160,7 @@ def test_a_paused_instance_takes_nothing_and_resumes_by_itself(world: Mesh) -> N
     assert self_of(orders.sidecar)["pause"] is None
 
 
-def test_what_waits_at_an_instance_that_pauses_goes_to_another_burning_no_attempt(world: Mesh) -> None:
+def test_what_waits_at_an_instance_that_pauses_goes_to_another_burning_no_attempt(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world, app_concurrency="1")
     send(shop, "/hold/first")
     orders.app.wait_handled("/hold/first")
@@ -176,7 +176,7 @@ def test_what_waits_at_an_instance_that_pauses_goes_to_another_burning_no_attemp
     assert tell(orders.sidecar, "/resume").status == 200
 
 
-def test_an_operators_pause_is_obeyed_and_the_app_cannot_lift_it(world: Mesh) -> None:
+def test_an_operators_pause_is_obeyed_and_the_app_cannot_lift_it(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     ident = seen(shop, "orders")["id"]
     assert operator(world, lambda registry: registry.pause("orders", ident, "incident", 600_000, None))
@@ -193,7 +193,7 @@ def test_an_operators_pause_is_obeyed_and_the_app_cannot_lift_it(world: Mesh) ->
     assert self_of(orders.sidecar)["pause"] is None
 
 
-def test_an_operators_drain_is_a_drain(world: Mesh) -> None:
+def test_an_operators_drain_is_a_drain(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world)
     ident = seen(shop, "orders")["id"]
     assert operator(world, lambda registry: registry.order_drain("orders", ident))
@@ -205,7 +205,7 @@ def test_an_operators_drain_is_a_drain(world: Mesh) -> None:
 # --- when it consumes ----------------------------------------------------------------------------------------------------------
 
 
-def test_it_waits_for_the_services_it_needs(world: Mesh) -> None:
+def test_it_waits_for_the_services_it_needs(world: ProcessMesh) -> None:
     orders = world.pod("orders", wait_for="stock@^2,billing")
     stock = world.pod("stock", service_version="2.1.0")
     stock.sidecar.wait_ready()
@@ -224,7 +224,7 @@ def test_it_waits_for_the_services_it_needs(world: Mesh) -> None:
 
 
 @pytest.mark.long
-def test_an_app_whose_probe_says_429_is_given_less_and_then_more(world: Mesh) -> None:
+def test_an_app_whose_probe_says_429_is_given_less_and_then_more(world: ProcessMesh) -> None:
     orders, _ = orders_and_shop(world, app_health="/probe")
     orders.app.mode("429")
     sidecar = orders.sidecar
@@ -234,7 +234,7 @@ def test_an_app_whose_probe_says_429_is_given_less_and_then_more(world: Mesh) ->
     sidecar.wait(lambda: self_of(sidecar)["capacity"] == 16, "all of it again", 60)
 
 
-def test_a_service_that_is_unhealthy_everywhere_says_so_and_its_messages_wait(world: Mesh) -> None:
+def test_a_service_that_is_unhealthy_everywhere_says_so_and_its_messages_wait(world: ProcessMesh) -> None:
     orders, shop = orders_and_shop(world, app_health="/probe")
     orders.app.mode("500")
     shop.wait(lambda: json.loads(ask(shop.port, "/v1/services/orders").body).get("panic"), "panic")
@@ -252,7 +252,7 @@ def test_a_service_that_is_unhealthy_everywhere_says_so_and_its_messages_wait(wo
     shop.wait(lambda: "panic" not in json.loads(ask(shop.port, "/v1/services/orders").body), "no panic any more")
 
 
-def test_of_two_processes_with_one_id_the_later_one_serves(world: Mesh) -> None:
+def test_of_two_processes_with_one_id_the_later_one_serves(world: ProcessMesh) -> None:
     first, shop = orders_and_shop(world, instance="the-only-one")
     second = world.pod("orders", instance="the-only-one")
     second.sidecar.wait_ready()

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.support.processes.load import assert_nothing_twice, load
-from tests.support.processes.pods import PATIENCE, Answer, Connection, Mesh, Pod, Sidecar, ask, mesh
+from tests.support.processes.pods import PATIENCE, Answer, Connection, Pod, ProcessMesh, Sidecar, ask, mesh
 from tests.support.servers.processes import LOOPBACK, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
@@ -29,7 +29,7 @@ def _loopbacks() -> list[str]:
 
 
 class World(NamedTuple):
-    mesh: Mesh
+    mesh: ProcessMesh
     old: Pod
     """orders 1.4.0"""
     new: Pod

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.processes.cli import Desk
-from tests.support.processes.pods import Connection, Mesh, Sidecar, mesh
+from tests.support.processes.pods import Connection, ProcessMesh, Sidecar, mesh
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 
@@ -57,13 +57,15 @@ class Callers:
 
 
 @pytest.fixture
-def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Mesh]:
+def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         yield found
 
 
 @pytest.mark.long  # contract/test_policy.py changes weights under load too
-def test_a_weight_that_is_set_to_0_in_the_middle_of_5000_calls(world: Mesh, rabbitmq: Cluster, tmp_path: Path) -> None:
+def test_a_weight_that_is_set_to_0_in_the_middle_of_5000_calls(
+    world: ProcessMesh, rabbitmq: Cluster, tmp_path: Path
+) -> None:
     desk = Desk(
         tmp_path,
         MESHQ_BROKER_URL=world.broker_url,

@@ -154,7 +154,7 @@ class Question:
 
 
 class Side:
-    def __init__(self, world: "World", granted: int) -> None:
+    def __init__(self, world: "LinkModel", granted: int) -> None:
         self.world = world
         self.granted = granted
         self.link = Link(self.take, granted=granted)
@@ -177,7 +177,7 @@ class Side:
         self.held.remove(question)
 
 
-class World:
+class LinkModel:
     def __init__(self, granted: tuple[int, int]) -> None:
         self.by_body: dict[bytes, Question] = {}
         self.sides = [Side(self, each) for each in granted]
@@ -240,7 +240,7 @@ def test_whatever_happens_everybody_is_answered_once(
     granted: tuple[int, int], before: list[tuple[str, int, int, int]], end: str, after: list[tuple[str, int, int, int]]
 ) -> None:
     async def story() -> None:
-        world = World(granted)
+        world = LinkModel(granted)
         await world.joined.settle()
         for action in before:
             await act(world, *action)
@@ -265,7 +265,7 @@ def test_whatever_happens_everybody_is_answered_once(
     run(ManualClock(), story())
 
 
-async def act(world: World, what: str, which: int, size: int, index: int) -> None:
+async def act(world: LinkModel, what: str, which: int, size: int, index: int) -> None:
     side = world.sides[which]
     match what:
         case "ask":

@@ -280,7 +280,7 @@ class Pod(NamedTuple):
         self.sidecar.kill()
 
 
-class Mesh:
+class ProcessMesh:
     """The pods on one broker and one registry. Every process of it ends with `close`."""
 
     def __init__(self, broker_url: str, registry_url: str, folder: Path) -> None:
@@ -346,9 +346,9 @@ class Mesh:
 
 
 @contextmanager
-def mesh(broker_url: str, registry_url: str, folder: Path) -> Iterator[Mesh]:
+def mesh(broker_url: str, registry_url: str, folder: Path) -> Iterator[ProcessMesh]:
     """A mesh without pods yet. Raises AssertionError at the end if a sidecar met an exception that nobody expected."""
-    found = Mesh(broker_url, registry_url, folder)
+    found = ProcessMesh(broker_url, registry_url, folder)
     try:
         yield found
     except BaseException:

@@ -54,7 +54,7 @@ def picture(*instances: Instance, revision: int = 7, **majors: tuple[int, ...]) 
 # --- the server -------------------------------------------------------------------------------------------------------------
 
 
-class Rig:
+class RunningDnsServer:
     """One running server, and what it is asked."""
 
     def __init__(self, zone: Zone, seen: Snapshot, upstream: tuple[tuple[str, int], ...]) -> None:
@@ -87,8 +87,8 @@ async def running(
     seen: Snapshot,
     *upstream: tuple[str, int],
     zone: Zone = ZONE,
-) -> AsyncIterator[Rig]:
-    rig = Rig(zone, seen, upstream)
+) -> AsyncIterator[RunningDnsServer]:
+    rig = RunningDnsServer(zone, seen, upstream)
     rig.port = await rig.server.listen(LOOPBACK, 0)
     try:
         yield rig

@@ -51,7 +51,7 @@ http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler)
 """Held at its work by the test. SIGTERM ends it wherever it is."""
 
 
-class Rig:
+class ScaledWorker:
     """A scaled app `worker` with three places, none taken yet, and who calls it."""
 
     def __init__(self, folder: Path, plan: Plan, there: servers.Servers, guard: Guard, clock: SystemClock) -> None:
@@ -117,7 +117,7 @@ class Rig:
 
 
 @asynccontextmanager
-async def rigged(folder: Path, **more: Any) -> AsyncIterator[Rig]:
+async def rigged(folder: Path, **more: Any) -> AsyncIterator[ScaledWorker]:
     (folder / "app.py").write_text(APP)
     worker = {
         "service": "worker",
@@ -135,7 +135,7 @@ async def rigged(folder: Path, **more: Any) -> AsyncIterator[Rig]:
         there = servers.connect(plan, folder, clock, stack)
         await there.mesh.open()
         stack.push_async_callback(there.mesh.close)
-        rig = Rig(folder, plan, there, guard, clock)
+        rig = ScaledWorker(folder, plan, there, guard, clock)
         stack.push_async_callback(rig.close)
         rig.scaler.start()
         stack.push_async_callback(rig.scaler.close)

@@ -15,7 +15,7 @@ from meshq.dns import forwarding
 from tests.support.rigs.dns_rig import (
     LOOPBACK,
     PATIENCE,
-    Rig,
+    RunningDnsServer,
     dead,
     eventually,
     good,
@@ -275,7 +275,7 @@ def test_the_whole_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- many at once -----------------------------------------------------------------------------------------------------------------
 
 
-async def ask_many(rig: Rig, names: list[str]) -> list["asyncio.Task[dns.message.Message]"]:
+async def ask_many(rig: RunningDnsServer, names: list[str]) -> list["asyncio.Task[dns.message.Message]"]:
     return [asyncio.ensure_future(rig.ask(name)) for name in names]
 
 

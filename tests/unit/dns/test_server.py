@@ -22,7 +22,7 @@ from meshq.dns.server import DnsServer, system_resolv_conf
 from tests.support.rigs.dns_rig import (
     LOOPBACK,
     ZONE,
-    Rig,
+    RunningDnsServer,
     dead,
     eventually,
     instance,
@@ -39,7 +39,7 @@ SEEN = picture(
 )
 CROWD = picture(*(instance("crowd", f"crowd-{n:04}", http=f"10.0.{n // 200}.{n % 200}:80") for n in range(500)))
 
-Story = Callable[[Rig], Coroutine[Any, Any, None]]
+Story = Callable[[RunningDnsServer], Coroutine[Any, Any, None]]
 
 
 def tell(story: Story, seen: Any = SEEN, **named: Any) -> None:
@@ -66,7 +66,7 @@ def tell(story: Story, seen: Any = SEEN, **named: Any) -> None:
     ],
 )
 def test_what_there_is(name: str, kind: str, found: list[str], tcp: bool) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         answer = await rig.ask(name, kind, tcp=tcp)
         assert (rcode(answer), texts(answer)) == ("NOERROR", found)
         assert answer.flags & dns.flags.AA
@@ -83,7 +83,7 @@ def test_what_there_is(name: str, kind: str, found: list[str], tcp: bool) -> Non
     [("orders.mesh", "AAAA", "NOERROR"), ("orders.mesh", "MX", "NOERROR"), ("unknown.mesh", "A", "NXDOMAIN")],
 )
 def test_what_there_is_not(name: str, kind: str, code: str) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         answer = await rig.ask(name, kind)
         assert (rcode(answer), answer.answer) == (code, [])
         (soa,) = answer.authority
@@ -93,14 +93,14 @@ def test_what_there_is_not(name: str, kind: str, code: str) -> None:
 
 
 def test_on_v6_too() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         assert texts(await rig.ask("orders.mesh", "AAAA")) == ["::1"]
 
     tell(story, zone=Zone("mesh", 80, v6=True))
 
 
 def test_a_name_is_given_back_as_it_was_spelled() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         for name in ("oRdErS.MeSh", "ORDERS.mesh", "_Http._TCP.Orders.Mesh"):
             answer = await rig.ask(name, "SRV" if name.startswith("_") else "A")
             assert answer.question[0].name.to_text() == f"{name}."
@@ -110,7 +110,7 @@ def test_a_name_is_given_back_as_it_was_spelled() -> None:
 
 
 def test_answers_are_those_of_the_latest_picture() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         rig.seen = EMPTY
         assert rcode(await rig.ask("orders.mesh")) == "SERVFAIL"
         rig.seen = SEEN
@@ -126,7 +126,7 @@ def test_answers_are_those_of_the_latest_picture() -> None:
 
 
 def test_only_the_class_of_the_internet() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         answer = await rig.send(dns.message.make_query("version.bind", "TXT", "CH"))
         assert rcode(answer) == "REFUSED"
         assert rcode(await rig.send(dns.message.make_query("orders.mesh", "A", "ANY"))) == "REFUSED"
@@ -136,7 +136,7 @@ def test_only_the_class_of_the_internet() -> None:
 
 @pytest.mark.parametrize("kind", ["AXFR", "IXFR", "TSIG", "MAILB"])
 def test_only_records(kind: str) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         query = dns.message.make_query("mesh", "A").to_wire()
         asked = query[:-4] + int(dns.rdatatype.from_text(kind)).to_bytes(2, "big") + query[-2:]
         assert (await rig.raw(asked))[3] & 0xF == dns.rcode.REFUSED
@@ -145,7 +145,7 @@ def test_only_records(kind: str) -> None:
 
 
 def test_only_queries() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         query = dns.message.make_query("orders.mesh", "A")
         for opcode in (dns.opcode.STATUS, dns.opcode.NOTIFY, dns.opcode.UPDATE):
             query.set_opcode(opcode)
@@ -173,7 +173,7 @@ GOOD = dns.message.make_query("orders.mesh", "A", id=4711).to_wire()
     ],
 )
 def test_what_cannot_be_read_is_told_so(packet: bytes) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         answer = await rig.raw(packet)
         assert (answer[:2], answer[3] & 0xF, len(answer)) == (GOOD[:2], dns.rcode.FORMERR, 12)
 
@@ -182,7 +182,7 @@ def test_what_cannot_be_read_is_told_so(packet: bytes) -> None:
 
 @pytest.mark.parametrize("packet", [b"", b"\0" * 11, dns.message.make_response(dns.message.from_wire(GOOD)).to_wire()])
 def test_what_is_no_query_at_all_is_left_alone(packet: bytes) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
             client.connect((LOOPBACK, rig.port))
@@ -201,7 +201,7 @@ def test_what_is_no_query_at_all_is_left_alone(packet: bytes) -> None:
 
 
 def test_edns_is_answered_with_edns() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         without = await rig.ask("orders.mesh")
         assert without.edns == -1
         with_it = await rig.ask("orders.mesh", use_edns=0, payload=1400)
@@ -214,7 +214,7 @@ def test_edns_is_answered_with_edns() -> None:
 
 
 def test_a_version_of_edns_that_is_not_there_yet() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         answer = await rig.ask("orders.mesh", use_edns=1)
         assert (answer.rcode(), answer.edns) == (dns.rcode.BADVERS, 0)
         assert not answer.answer
@@ -224,7 +224,7 @@ def test_a_version_of_edns_that_is_not_there_yet() -> None:
 
 @pytest.mark.parametrize(("payload", "most"), [(None, 512), (0, 512), (100, 512), (1232, 1232), (65535, 4096)])
 def test_what_is_too_long_is_to_be_asked_over_tcp(payload: int | None, most: int) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         edns = {} if payload is None else {"use_edns": 0, "payload": payload}
         answer = await rig.ask("crowd.mesh", "TXT", **edns)
         assert answer.flags & dns.flags.TC
@@ -243,7 +243,7 @@ def test_what_is_only_additional_is_left_out_first() -> None:
     endpoints = {f"port_{n}": f"10.0.1.{n}:80" for n in range(40)}
     seen = picture(instance("orders", "orders-a", http="10.0.0.7:80", **endpoints))
 
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         full = await rig.ask("_http._tcp.orders-a.orders.mesh", "SRV", use_edns=0, payload=4096)
         assert [len(rrset) for rrset in full.additional] == [41]
         short = await rig.ask("_http._tcp.orders-a.orders.mesh", "SRV")
@@ -255,7 +255,7 @@ def test_what_is_only_additional_is_left_out_first() -> None:
 
 
 def test_a_new_cookie_each_time_is_kept_once() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         for number in range(5):
             cookie = dns.edns.GenericOption(10, number.to_bytes(8, "big"))
             answer = await rig.ask("orders.mesh", use_edns=0, options=[cookie])
@@ -269,7 +269,7 @@ def test_a_new_cookie_each_time_is_kept_once() -> None:
 def test_what_is_kept_packed_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responding, "MAX_PACKED", 10)
 
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         for number in range(35):
             assert rcode(await rig.ask(f"x{number}.mesh")) == "NXDOMAIN"
         assert len(rig.server.responder._packed) <= 10
@@ -296,7 +296,7 @@ def query(ident: int, name: str = "orders.mesh", kind: str = "A") -> bytes:
 
 
 def test_many_questions_on_one_connection() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
         stream = framed(*(query(ident) for ident in range(3000)))
         writer.write(stream)
@@ -311,7 +311,7 @@ def test_many_questions_on_one_connection() -> None:
 
 
 def test_a_client_that_reads_nothing_is_not_answered_without_end() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         reader, writer = await asyncio.open_connection(LOOPBACK, rig.port, limit=1)
         questions = framed(*(query(ident, "crowd.mesh", "TXT") for ident in range(600)))
         writer.write(questions)
@@ -328,7 +328,7 @@ def test_a_client_that_reads_nothing_is_not_answered_without_end() -> None:
 
 @pytest.mark.parametrize("bytes_", [b"\0\0", b"\xff\xff" + bytes(100), b"\0\3abc"])
 def test_what_is_no_stream_of_messages_is_cut_off_or_left_alone(bytes_: bytes) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
         writer.write(bytes_ + (framed(query(5)) if bytes_ == b"\0\3abc" else b""))
         if bytes_ == b"\0\3abc":
@@ -344,7 +344,7 @@ def test_what_is_no_stream_of_messages_is_cut_off_or_left_alone(bytes_: bytes) -
 def test_an_idle_connection_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns_server, "IDLE", 0.1)
 
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         reader, writer = await asyncio.open_connection(LOOPBACK, rig.port)
         writer.write(framed(query(1)) + b"\0")
         assert await next_id(reader) == 1
@@ -359,7 +359,7 @@ def test_an_idle_connection_ends(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_connections_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshq.dns.server.MAX_STREAMS", 2)
 
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         kept = [await asyncio.open_connection(LOOPBACK, rig.port) for _ in range(2)]
         for reader, writer in kept:
             writer.write(framed(query(1)))
@@ -378,7 +378,7 @@ def test_connections_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 def test_a_port_that_is_taken_by_either(kind: socket.SocketKind) -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         with socket.socket(socket.AF_INET, kind) as taken:
             taken.bind((LOOPBACK, 0))
             if kind is socket.SOCK_STREAM:
@@ -399,7 +399,7 @@ def test_a_file_that_is_not_there(tmp_path: Any) -> None:
 
 
 def test_with_nobody_behind_other_names_are_refused() -> None:
-    async def story(rig: Rig) -> None:
+    async def story(rig: RunningDnsServer) -> None:
         assert rcode(await rig.ask("example.com")) == "REFUSED"
 
     tell(story)

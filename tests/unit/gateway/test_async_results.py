@@ -27,8 +27,8 @@ from meshq.gateway.rules import Rules
 from meshq.ports import Exchange
 from tests.support.fakes.doubles import until
 from tests.support.fakes.exchange import OneExchange, field
+from tests.support.gateway import RunningGateway, becomes, run
 from tests.support.http_tools import Handler, serving
-from tests.support.rigs.gateway_rig import World, becomes, run
 from tests.support.servers.processes import LOOPBACK
 
 ROUTES = """
@@ -43,7 +43,7 @@ routes:
 def test_an_asynchronous_route_tells_only_its_client_where_the_answer_is(tmp_path: Path) -> None:
     async def scene() -> None:
         (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             handler = Handler()
             await world.service("orders", handler)
             receipt = await world.ask("POST /jobs", b"work")
@@ -118,7 +118,7 @@ def test_the_answer_for_a_known_client_is_for_nobody_else(tmp_path: Path) -> Non
     (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
 
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             await world.service("orders")
             receipt = await world.ask("POST /partners\nX-API-Key: k1", b"work")
             url = (receipt.get(b"location") or b"").decode()
@@ -140,7 +140,7 @@ def test_an_address_tries_keys_for_answers_as_often_as_it_may_send_requests(tmp_
     access = "access: {clients: clients, addressRate: {requests: 3, per: 1h}}"
 
     async def scene() -> None:
-        async with World(tmp_path, ROUTES.replace("access: {clients: clients}", access)) as world:
+        async with RunningGateway(tmp_path, ROUTES.replace("access: {clients: clients}", access)) as world:
             await world.service("orders")
             open_to_all = ((await world.ask("POST /jobs", b"work")).get(b"location") or b"").decode()
             url = ((await world.ask("POST /partners\nX-API-Key: k1", b"work")).get(b"location") or b"").decode()
@@ -165,7 +165,7 @@ def test_a_client_asks_for_no_more_answers_at_once_than_its_share(
         return HttpResponse(200, [], ident.encode())
 
     async def scene() -> None:
-        async with World(tmp_path, f"limits: {{waiting: 8}}{ROUTES}") as world:
+        async with RunningGateway(tmp_path, f"limits: {{waiting: 8}}{ROUTES}") as world:
             await world.service("orders")
             url = ((await world.ask("POST /jobs", b"work")).get(b"location") or b"").decode()
             monkeypatch.setattr(world.gateway._later, "_outcome", outcome)
@@ -182,7 +182,7 @@ def test_a_browser_gets_a_page_until_the_answer_is_there_and_then_the_answer_wit
     browser = "Accept: text/html,application/xhtml+xml,*/*;q=0.8"
 
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             handler = Handler()
             await world.service("orders", handler)
             receipt = await world.ask(f"POST /jobs\n{browser}", b"work")
@@ -223,7 +223,7 @@ def test_an_answer_is_posted_to_the_url_that_its_client_names_until_it_is_taken(
         theirs = Handler()
         async with serving(theirs) as (_, port):
             text = CALLBACKS.replace("THEIRS", str(port))
-            async with World(tmp_path, text, retry="3:0s") as world:
+            async with RunningGateway(tmp_path, text, retry="3:0s") as world:
                 await world.service("orders")
                 for elsewhere in (
                     "http://127.0.0.1:1/answers",
@@ -265,7 +265,7 @@ def test_a_receiver_that_never_answers_holds_up_no_other(tmp_path: Path, monkeyp
             urls = [f"http://127.0.0.1:{port}" for port in (there, here)]
             routes = "routes: [{rules: [{mode: async, backendRefs: [orders]}]}]"
             text = f"listeners: [{{port: PORT}}]\ncallbacks: {json.dumps(urls)}\n{routes}"
-            async with World(tmp_path, text) as world:
+            async with RunningGateway(tmp_path, text) as world:
                 await world.service("orders")
                 for url in [urls[0]] * 6:
                     assert (await world.ask(f"POST /\nX-Callback-Url: {url}", b"work")).status == 202
@@ -340,7 +340,7 @@ def test_no_answer_is_posted_to_a_receiver_with_a_bad_certificate(
                 urls.append(f"https://{LOOPBACK}:{await server.listen(LOOPBACK, 0, theirs, context)}")
             routes = "routes: [{rules: [{mode: async, backendRefs: [orders]}]}]"
             text = f"listeners: [{{port: PORT}}]\ncallbacks: {json.dumps(urls)}\n{routes}"
-            world = await stack.enter_async_context(World(tmp_path, text, retry="2:0s"))
+            world = await stack.enter_async_context(RunningGateway(tmp_path, text, retry="2:0s"))
             await world.service("orders")
             for url in urls:
                 assert (await world.ask(f"POST /\nX-Callback-Url: {url}", url.encode())).status == 202

@@ -23,9 +23,9 @@ from meshq.gateway.config import Sources
 from meshq.gateway.forwarding import Peer
 from meshq.ports import Exchange, HttpHandler
 from tests.support.fakes.doubles import until
+from tests.support.gateway import RunningGateway, becomes, run
 from tests.support.http_tools import PATIENCE, Answer, Handler, MemoryTransport, connected, echo, within
 from tests.support.http_tools import Peer as Client
-from tests.support.rigs.gateway_rig import World, becomes, run
 from tests.support.servers.processes import LOOPBACK, free_port
 
 ROUTES = """
@@ -65,7 +65,7 @@ def test_a_request_reaches_the_app_with_what_the_rule_says_and_nothing_that_only
     tmp_path: Path,
 ) -> None:
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             await world.service("orders", seen)
             forged = (
                 "Meshq-Caller: root\nMeshq_Caller: root\nMeshq-Async: 1\nMeshq-Timeout: 1ms\nX_Forwarded_For: 1.1.1.1"
@@ -101,7 +101,7 @@ def test_a_request_reaches_the_app_with_what_the_rule_says_and_nothing_that_only
 
 def test_refusals_and_redirects(tmp_path: Path) -> None:
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             for head, status in (
                 ("GET /elsewhere", 404),
                 ("GET /orders\nHost: other.example", 404),
@@ -141,7 +141,7 @@ def test_a_request_without_a_host_gets_that_of_its_rule(tmp_path: Path) -> None:
     rule = "{filters: [{urlRewrite: {hostname: inner.example}}], backendRefs: [orders]}"
 
     async def scene() -> None:
-        async with World(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: [{{rules: [{rule}]}}]") as world:
+        async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: [{{rules: [{rule}]}}]") as world:
             await world.service("orders", seen)
             async with connected(world.port) as peer:
                 peer.send(b"GET / HTTP/1.0\r\n\r\n")
@@ -169,7 +169,7 @@ def test_only_known_clients_come_in_and_a_browser_may_ask_first(tmp_path: Path) 
     page = "Origin: https://a.example"
 
     async def scene() -> None:
-        async with World(tmp_path, GUARDED) as world:
+        async with RunningGateway(tmp_path, GUARDED) as world:
             await world.service("orders", seen)
             preflight = await world.ask(f"OPTIONS /\n{page}\nAccess-Control-Request-Method: POST")
             assert (preflight.status, preflight.get(b"access-control-allow-origin")) == (204, b"https://a.example")
@@ -194,7 +194,7 @@ def test_only_known_clients_come_in_and_a_browser_may_ask_first(tmp_path: Path) 
 
 def test_requests_wait_for_a_service_that_is_away(tmp_path: Path) -> None:
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             first = await world.service("orders")
             await first.stop()
             await world.known("orders")
@@ -222,7 +222,7 @@ def test_no_more_wait_than_there_is_memory_for(tmp_path: Path) -> None:
             held.append(exchange)
 
     async def scene() -> None:
-        async with World(tmp_path, f"trustedProxies: [{LOOPBACK}]{ROUTES}", max_memory="16MiB") as world:
+        async with RunningGateway(tmp_path, f"trustedProxies: [{LOOPBACK}]{ROUTES}", max_memory="16MiB") as world:
             await world.service("orders", hold)
 
             def ask(client: int) -> asyncio.Future[Answer]:
@@ -251,7 +251,7 @@ def test_one_client_does_not_take_all_places_of_a_service(tmp_path: Path) -> Non
 
     async def scene() -> None:
         text = f"trustedProxies: [{LOOPBACK}]\nlimits: {{waiting: 8}}{ROUTES}"
-        async with World(tmp_path, text) as world:
+        async with RunningGateway(tmp_path, text) as world:
             await world.service("orders", handler)
 
             def ask(client: int) -> asyncio.Future[Answer]:
@@ -287,7 +287,7 @@ def test_a_copy_does_not_take_the_idempotency_key_of_its_request(tmp_path: Path)
         exchange.respond(HttpResponse(200, [], b"of the copy"))
 
     async def scene() -> None:
-        async with World(tmp_path, MIRRORED) as world:
+        async with RunningGateway(tmp_path, MIRRORED) as world:
             await world.service("orders")
             await world.service("orders", shadow, service_version="2.0.0")
 
@@ -306,7 +306,7 @@ def test_a_copy_does_not_take_the_idempotency_key_of_its_request(tmp_path: Path)
 
 def test_a_changed_file_is_used_and_no_connection_ends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def scene() -> None:
-        async with World(tmp_path, ROUTES) as world:
+        async with RunningGateway(tmp_path, ROUTES) as world:
             await world.service("orders")
             async with connected(world.port) as peer:
 
@@ -339,7 +339,7 @@ def test_a_port_that_another_program_has_keeps_no_other_closed(tmp_path: Path) -
     routes = "\nroutes: [{rules: [{backendRefs: []}]}]"
 
     async def scene() -> None:
-        async with World(tmp_path, "listeners: [{port: PORT}]" + routes) as world:
+        async with RunningGateway(tmp_path, "listeners: [{port: PORT}]" + routes) as world:
 
             async def serves(port: int) -> bool:
                 try:
@@ -379,7 +379,9 @@ def test_the_certificate_is_that_of_the_host_and_follows_its_file(tmp_path: Path
             f"\n  - {{port: PORT, hostname: {host}, tls: {{cert: {host}.crt, key: {host}.key}}}}"
             for host in ("a.example", "b.example")
         )
-        async with World(tmp_path, f"listeners:{hosts}\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]") as world:
+        async with RunningGateway(
+            tmp_path, f"listeners:{hosts}\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
+        ) as world:
             assert await names(world.port, "a.example") == "first"
             assert await names(world.port, "b.example") == "other"
             with pytest.raises(OSError):  # noqa: PT011 - a reset or an alert, as the event loop likes
@@ -420,7 +422,7 @@ def test_a_certificate_that_clients_refuse_harms_nobody_else_and_can_be_renewed(
         issue(host, days)
         secure = "{port: PORT, hostname: shop.example, tls: {cert: tls.crt, key: tls.key}}"
         text = f"listeners: [{secure}, {{port: {plain}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
-        async with World(tmp_path, text) as world:
+        async with RunningGateway(tmp_path, text) as world:
             await world.service("orders")
 
             async def told() -> bool:
@@ -477,7 +479,7 @@ def test_certificates_change_under_load_and_no_client_notices(tmp_path: Path) ->
         nonlocal ending
         issue("first")
         text = "listeners: [{port: PORT, tls: {cert: tls.crt, key: tls.key}}]\nroutes: [{rules: [{backendRefs: [orders]}]}]"
-        async with World(tmp_path, text) as world:
+        async with RunningGateway(tmp_path, text) as world:
             await world.service("orders")
             stays = await connect(world.port)
             coming = [asyncio.ensure_future(come_again(world.port)) for _ in range(4)]
@@ -510,7 +512,7 @@ def test_a_connection_for_one_listener_is_not_one_for_others(tmp_path: Path) -> 
     text = f"listeners: [{listeners}]\nroutes: [{{rules: [{{filters: [{{requestRedirect: {{port: 1}}}}]}}]}}]\n"
 
     async def scene() -> None:
-        async with World(tmp_path, text) as world:
+        async with RunningGateway(tmp_path, text) as world:
             connecting = asyncio.open_connection(LOOPBACK, world.port, ssl=trust, server_hostname="a.example")
             client = Client(*await within(connecting))
 
@@ -553,7 +555,7 @@ def test_clients_may_speak_http2(tmp_path: Path) -> None:
 listeners: [{{port: PORT, tls: {{cert: tls.crt, key: tls.key}}}}, {{port: {plain}, http2: true}}]
 routes: [{{rules: [{{backendRefs: [orders]}}]}}]
 """
-        async with World(tmp_path, text) as world:
+        async with RunningGateway(tmp_path, text) as world:
             await world.service("orders", seen)
             secure = f"https://{LOOPBACK}:{world.port}/"
             for url, http1, proto in ((secure, True, "https"), (f"http://{LOOPBACK}:{plain}/", False, "http")):
@@ -605,7 +607,7 @@ def test_a_port_may_demand_certificates_of_its_clients(tmp_path: Path) -> None:
 
     async def scene() -> None:
         open_to_all = "listeners: [{port: PORT, tls: {cert: tls.crt, key: tls.key}}]" + routes
-        async with World(tmp_path, open_to_all) as world:
+        async with RunningGateway(tmp_path, open_to_all) as world:
             await world.service("orders", seen)
             anybody = await fields(world.port)
             assert anybody is not None
@@ -632,7 +634,7 @@ def test_a_load_balancer_may_name_its_clients_by_the_proxy_protocol(tmp_path: Pa
 
     async def scene() -> None:
         text = "trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes
-        async with World(tmp_path, text) as world:
+        async with RunningGateway(tmp_path, text) as world:
             await world.service("orders", seen)
 
             async def client_address() -> str:
@@ -653,7 +655,9 @@ def test_a_load_balancer_may_name_its_clients_by_the_proxy_protocol(tmp_path: Pa
 
 def test_a_file_that_changes_while_the_gateway_starts_is_used(tmp_path: Path) -> None:
     async def scene() -> None:
-        async with World(tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: []}]}]") as world:
+        async with RunningGateway(
+            tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: []}]}]"
+        ) as world:
             world.write("listeners: [{port: PORT}]\nroutes: [{hostnames: [a.example], rules: [{backendRefs: []}]}]")
 
             async def used() -> bool:
@@ -670,7 +674,7 @@ def test_a_port_changes_its_protocol_and_the_gateway_ends_well(
     routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
 
     async def scene() -> None:
-        async with World(tmp_path, "listeners: [{port: PORT}]" + routes) as world:
+        async with RunningGateway(tmp_path, "listeners: [{port: PORT}]" + routes) as world:
             world.write("trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes)
 
             async def looked() -> bool:
@@ -689,7 +693,9 @@ def test_gateways_that_restart_one_by_one_lose_no_request(tmp_path: Path) -> Non
     clients = 16
 
     async def scene() -> None:
-        async with World(tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: [orders]}]}]") as world:
+        async with RunningGateway(
+            tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: [orders]}]}]"
+        ) as world:
             handled: Counter[bytes] = Counter()
 
             def handle(exchange: Exchange) -> None:

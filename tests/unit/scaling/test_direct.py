@@ -69,7 +69,7 @@ class Decided:
         return bool(self._callbacks)
 
 
-class Rig:
+class DirectScalerFixture:
     def __init__(self, api: KubeApi, cluster: Kubernetes, targets: Sequence[ScaledDeployment]) -> None:
         self.api = api
         self.cluster = cluster
@@ -129,13 +129,15 @@ class Rig:
 
 
 @asynccontextmanager
-async def rig(folder: Path, replicas: int = 3, targets: Sequence[ScaledDeployment] = (ORDERS,)) -> AsyncIterator[Rig]:
+async def rig(
+    folder: Path, replicas: int = 3, targets: Sequence[ScaledDeployment] = (ORDERS,)
+) -> AsyncIterator[DirectScalerFixture]:
     api = KubeApi()
     api.add("orders", replicas)
     with serving(api, folder) as access:
         cluster = Kubernetes(access)
         try:
-            yield Rig(api, cluster, targets)
+            yield DirectScalerFixture(api, cluster, targets)
         finally:
             await cluster.close()
 
@@ -513,7 +515,7 @@ def test_an_api_that_is_away_is_said(tmp_path: Path, free_port: int, caplog: pyt
         with serving(KubeApi(), tmp_path) as there:
             pass
         cluster = Kubernetes(there._replace(url=f"https://127.0.0.1:{free_port}"))
-        shop = Rig(KubeApi(), cluster, [ORDERS])
+        shop = DirectScalerFixture(KubeApi(), cluster, [ORDERS])
         await shop.look(2)
         await cluster.close()
 
@@ -530,7 +532,7 @@ def test_a_certificate_that_is_not_trusted(tmp_path: Path, caplog: pytest.LogCap
             pass
         with serving(KubeApi(), tmp_path) as there:
             cluster = Kubernetes(there._replace(ca=other / "ca.crt"))
-            await Rig(KubeApi(), cluster, [ORDERS]).look(2)
+            await DirectScalerFixture(KubeApi(), cluster, [ORDERS]).look(2)
             await cluster.close()
 
     asyncio.run(story())

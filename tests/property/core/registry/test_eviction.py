@@ -66,7 +66,7 @@ def test_nobody_is_given_up_before_a_second_lease_time(renewed: int, ttl: int, h
 STEP_MS = 250
 
 
-class Mesh:
+class RegistryModel:
     """A registry, who is silent in it, and what is to be seen of it four times a second."""
 
     def __init__(self, size: int, seed: int) -> None:
@@ -136,7 +136,7 @@ THINGS = st.lists(
 
 @given(st.integers(1, 25), THINGS, st.integers(0, 1000))
 def test_whoever_falls_silent_and_returns(size: int, things: list[tuple[str, int, int]], seed: int) -> None:
-    mesh = Mesh(size, seed)
+    mesh = RegistryModel(size, seed)
     for what, count, seconds in things:
         getattr(mesh, what)(count)
         mesh.live(seconds * 1000)

@@ -123,7 +123,7 @@ class Clock:
     synchronised = False
 
 
-class Stage:
+class ConnectedPublisher:
     """A publisher on a connection to a scripted broker."""
 
     def __init__(
@@ -181,7 +181,7 @@ class Stage:
 
 
 @asynccontextmanager
-async def stage() -> AsyncIterator[Stage]:
+async def stage() -> AsyncIterator[ConnectedPublisher]:
     loop = asyncio.get_running_loop()
     brokers: list[Broker] = []
 
@@ -199,7 +199,7 @@ async def stage() -> AsyncIterator[Stage]:
         async with asyncio.timeout(SECONDS):
             session = loop.create_task(publisher.session(connection, ready.set))
             await ready.wait()
-        yield Stage(connection, brokers[0], publisher, clock, unroutable, unconfirmed, session)
+        yield ConnectedPublisher(connection, brokers[0], publisher, clock, unroutable, unconfirmed, session)
     finally:
         if connection.is_open:
             connection.close()
@@ -210,7 +210,7 @@ async def stage() -> AsyncIterator[Stage]:
         await server.wait_closed()
 
 
-def run(test: Callable[[Stage], Awaitable[None]]) -> None:
+def run(test: Callable[[ConnectedPublisher], Awaitable[None]]) -> None:
     async def body() -> None:
         async with stage() as found:
             await test(found)
@@ -222,7 +222,7 @@ def run(test: Callable[[Stage], Awaitable[None]]) -> None:
 
 
 def test_confirms_and_refusals_reach_whom_they_are_about() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         for key in "abc":
             at.publish(key)
         assert await at.broker.count(3) == [(CONFIRMED, "a"), (CONFIRMED, "b"), (CONFIRMED, "c")]
@@ -239,7 +239,7 @@ def test_confirms_and_refusals_reach_whom_they_are_about() -> None:
 
 
 def test_one_confirm_may_be_about_many() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         for key in "abcdefg":
             at.publish(key)
         await at.broker.count(7)
@@ -262,7 +262,7 @@ def test_one_confirm_may_be_about_many() -> None:
 def test_a_confirm_takes_time_for_what_it_is_about_and_not_for_all_before() -> None:
     """Single confirms by the million may come before the first that is about many."""
 
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("a")
         await at.broker.count(1)
         at.broker.say(CONFIRMED, spec.Basic.Ack(10**12, True))
@@ -272,7 +272,7 @@ def test_a_confirm_takes_time_for_what_it_is_about_and_not_for_all_before() -> N
 
 
 def test_what_comes_back_is_unroutable_though_it_is_confirmed_after_that() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("a")
         at.publish("b")
         await at.broker.count(2)
@@ -286,7 +286,7 @@ def test_what_comes_back_is_unroutable_though_it_is_confirmed_after_that() -> No
 def test_of_two_messages_with_one_id_the_one_that_came_back_is_unroutable() -> None:
     """A message's dead letter and the result that tells its sender so have one id, and may be in the window together."""
 
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         for exchange, key in ((DEAD, "orders.dead"), (REPLIES, "shop.results"), (REPLIES, "shop.results")):
             at.publisher.publish(Publication(exchange, key, b"x", "m1", "x"), partial(at.tell, key))
         await at.broker.count(3)
@@ -300,7 +300,7 @@ def test_of_two_messages_with_one_id_the_one_that_came_back_is_unroutable() -> N
 
 
 def test_a_callback_that_fails_takes_no_other_with_it() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         def fail(_: Published) -> None:
             raise RuntimeError("a caller's own fault")
 
@@ -317,7 +317,7 @@ def test_a_callback_that_fails_takes_no_other_with_it() -> None:
 
 
 def test_the_window_is_bounded_in_messages_and_in_bytes() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         for n in range(WINDOW_MESSAGES):
             at.publish(f"m{n}")
         assert at.fates == []
@@ -338,7 +338,7 @@ def test_the_window_is_bounded_in_messages_and_in_bytes() -> None:
 
 
 def test_a_blocked_publisher_takes_nothing_and_keeps_what_it_sent() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("before")
         await at.broker.count(1)
         at.publisher.blocked = True
@@ -360,7 +360,7 @@ def test_a_blocked_publisher_takes_nothing_and_keeps_what_it_sent() -> None:
 
 
 def test_what_is_not_confirmed_for_too_long_is_unknown_and_the_rest_goes_on() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("dumb")
         at.clock.now += LEAST
         at.publish("late")
@@ -374,7 +374,7 @@ def test_what_is_not_confirmed_for_too_long_is_unknown_and_the_rest_goes_on() ->
 
 
 def test_a_broker_that_confirms_late_is_waited_for() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("a")
         at.publish("b")
         await at.broker.count(2)
@@ -390,7 +390,7 @@ def test_a_broker_that_confirms_late_is_waited_for() -> None:
 
 
 def test_after_a_block_the_broker_has_its_time_again() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("a")
         await at.broker.count(1)
         at.publisher.blocked = True
@@ -405,7 +405,7 @@ def test_after_a_block_the_broker_has_its_time_again() -> None:
 
 
 def test_a_channel_that_the_broker_closes_leaves_what_is_on_it_unknown() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("a")
         at.publish("b")
         await at.broker.count(2)
@@ -423,7 +423,7 @@ def test_a_channel_that_the_broker_closes_leaves_what_is_on_it_unknown() -> None
 def test_nothing_more_is_written_once_the_broker_closed_a_channel(closed: int) -> None:
     """Not even by a callback of what came with the same bytes: the broker would close the whole connection for it."""
 
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         sent: list[bool] = []
         reply = Publication(REPLIES, "shop.results", b"x", "r", "reply")
         at.publisher.publish(
@@ -442,7 +442,7 @@ def test_nothing_more_is_written_once_the_broker_closed_a_channel(closed: int) -
 
 
 def test_a_place_that_is_refused_gets_a_new_channel_and_all_follow_when_that_is_confirmed() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("before")
         assert await at.way("ill") == CONFIRMED
         at.broker.say(CONFIRMED, spec.Basic.Nack(2, False, False))
@@ -461,7 +461,7 @@ def test_a_place_that_is_refused_gets_a_new_channel_and_all_follow_when_that_is_
 
 
 def test_a_place_without_a_word_gets_a_channel_that_takes_few_and_the_others_go_on() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.publish("ill")
         await at.broker.count(1)
         at.clock.now += LEAST + 0.1
@@ -479,7 +479,7 @@ def test_a_place_without_a_word_gets_a_channel_that_takes_few_and_the_others_go_
 def test_a_place_that_refuses_for_good_gets_new_channels_ever_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(amqp_publisher, "LOOK_EVERY", SECONDS)  # only the test looks
 
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         seconds = []
         for second in range(32):
             refused, count = await at.way("full"), len(at.broker.opened)
@@ -502,7 +502,7 @@ def call(key: str, expiration_ms: int | None = None) -> Publication:
 
 
 def test_on_a_new_connection_calls_are_confirmed_and_a_refused_one_is_sent_again() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         assert at.publisher.send(call("a"))
         assert at.publisher.send(Publication("meshq.replies", "r", b"x", "r", "reply"))
         assert await at.broker.count(2) == [(CONFIRMED, "a"), (PLAIN, "r")]
@@ -517,7 +517,7 @@ def test_on_a_new_connection_calls_are_confirmed_and_a_refused_one_is_sent_again
 
 
 def test_a_refused_call_that_finds_no_room_then_goes_when_there_is_some(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         tried, send = asyncio.Event(), at.publisher.send
         assert send(call("a"))
         await at.broker.count(1)
@@ -532,7 +532,7 @@ def test_a_refused_call_that_finds_no_room_then_goes_when_there_is_some(monkeypa
 
 
 def test_calls_go_without_confirms_when_one_was_confirmed_just_now_in_quiet_times() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         async def way(key: str) -> int:
             count = len(at.broker.published)
             assert at.publisher.send(call(key))
@@ -558,7 +558,7 @@ def test_calls_go_without_confirms_when_one_was_confirmed_just_now_in_quiet_time
 
 
 def test_of_a_call_without_a_confirm_its_caller_hears() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         assert at.publisher.send(call("a"))
         await at.broker.count(1)
         at.clock.now += LEAST + 0.1
@@ -572,7 +572,7 @@ def test_the_places_of_calls_are_remembered_only_up_to_a_bound(monkeypatch: pyte
     """Each call to a client without meshq may have another routing key."""
     monkeypatch.setattr(amqp_publisher, "MOST_REMEMBERED", 3)
 
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.clock.now += SETTLING
         for number in range(20):
             assert at.publisher.send(call(f"k{number}"))
@@ -587,7 +587,7 @@ def test_the_places_of_calls_are_remembered_only_up_to_a_bound(monkeypatch: pyte
 
 
 def test_a_refused_call_whose_time_is_over_is_not_sent_again() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         assert at.publisher.send(call("late", expiration_ms=200))
         assert at.publisher.send(call("in time", expiration_ms=5000))
         await at.broker.count(2)
@@ -601,7 +601,7 @@ def test_a_refused_call_whose_time_is_over_is_not_sent_again() -> None:
 def test_a_call_that_one_queue_of_an_exchange_refuses_is_not_sent_again() -> None:
     """Another queue may have it, and its client would do the work twice."""
 
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         for exchange, key in (("shop", "image"), ("", "images")):
             assert at.publisher.send(Publication(exchange, key, b"x", key, "call", plain={}))
         await at.broker.count(2)
@@ -613,7 +613,7 @@ def test_a_call_that_one_queue_of_an_exchange_refuses_is_not_sent_again() -> Non
 
 
 def test_a_call_that_comes_back_on_the_plain_channel_is_unroutable() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         at.clock.now += SETTLING
         assert at.publisher.send(call("nobody"))
         await at.broker.count(1)
@@ -635,7 +635,7 @@ def test_a_call_that_comes_back_on_the_plain_channel_is_unroutable() -> None:
 
 
 def test_a_missing_exchange_of_others_costs_no_other_message_its_channel() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         refused: list[int] = []
         outside = Outside(Publisher("orders", "orders-1", at.clock, at.unroutable.append, at.unconfirmed.append))
         running = asyncio.ensure_future(
@@ -663,7 +663,7 @@ def test_a_missing_exchange_of_others_costs_no_other_message_its_channel() -> No
 
 
 def test_a_message_for_others_that_came_before_its_channel_hears_of_a_lost_connection() -> None:
-    async def test(at: Stage) -> None:
+    async def test(at: ConnectedPublisher) -> None:
         outside = Outside(Publisher("orders", "orders-1", at.clock, at.unroutable.append, at.unconfirmed.append))
         outside.publish(Publication("shop", "placed", b"x", "m1", "event", plain={}), partial(at.tell, "early"))
         assert at.fates == []

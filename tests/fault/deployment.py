@@ -23,7 +23,7 @@ from tests.fault.durable_load import (
     settled,
     waited,
 )
-from tests.support.processes.pods import App, Mesh, Pod, Sidecar, ask, environment, mesh
+from tests.support.processes.pods import App, Pod, ProcessMesh, Sidecar, ask, environment, mesh
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster, Node
 
@@ -42,12 +42,12 @@ CROWD = 5
 BATCH = 5
 
 
-class Scene:
+class Deployment:
     """`one` and `two` are the service's instances, their apps share a journal; `shop` sends."""
 
     def __init__(
         self,
-        found: Mesh,
+        found: ProcessMesh,
         settings: Mapping[str, str],
         shop_settings: Mapping[str, str],
         variables: Mapping[str, str],
@@ -142,7 +142,7 @@ def assert_in_order(sent: list[str], came: list[str]) -> None:
 
 
 @contextmanager
-def scene(
+def deploy(
     broker_url: str,
     redis_url: str,
     folder: Path,
@@ -151,15 +151,15 @@ def scene(
     shop: Mapping[str, str] | None = None,
     environment: Mapping[str, str] | None = None,
     shop_environment: Mapping[str, str] | None = None,
-) -> Iterator[Scene]:
+) -> Iterator[Deployment]:
     """Settings of the service's and the shop's sidecars, and other variables of their environments."""
     with mesh(broker_url, redis_url, folder) as found:
-        yield Scene(found, settings or {}, shop or {}, environment or {}, shop_environment or {})
+        yield Deployment(found, settings or {}, shop or {}, environment or {}, shop_environment or {})
 
 
-def dead_letters(stage: Scene) -> list[dict[str, object]]:
+def dead_letters(deployment: Deployment) -> list[dict[str, object]]:
     """What `meshq dead list` shows."""
-    urls = {"MESHQ_BROKER_URL": stage.mesh.broker_url, "MESHQ_REGISTRY_URL": stage.mesh.registry_url}
+    urls = {"MESHQ_BROKER_URL": deployment.mesh.broker_url, "MESHQ_REGISTRY_URL": deployment.mesh.registry_url}
     command = [sys.executable, "-m", "meshq", "dead", "list", "--limit", "10000", "-o", "json"]
     done = subprocess.run(command, env=environment(urls), capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -167,9 +167,9 @@ def dead_letters(stage: Scene) -> list[dict[str, object]]:
     return found
 
 
-def dead_idents(stage: Scene, history: History) -> list[str]:
+def dead_idents(deployment: Deployment, history: History) -> list[str]:
     """The ids of those of this history."""
-    return [history.idents[str(row["id"])] for row in dead_letters(stage) if row["id"] in history.idents]
+    return [history.idents[str(row["id"])] for row in dead_letters(deployment) if row["id"] in history.idents]
 
 
 def lasting(seconds: float) -> None:

@@ -37,7 +37,7 @@ def settings(service: str, **more: str) -> Settings:
     return with_instance(load(given))
 
 
-class World:
+class RunningGateway:
     """`text` is the file of the gateway, with PORT for its port."""
 
     gateway: Gateway
