@@ -1,6 +1,9 @@
 """Graceful shutdown: SIGTERM, the drain API and the preStop hook."""
 
 import asyncio
+from pathlib import Path
+
+import pytest
 
 from tests.support.harness import Harness
 
@@ -19,3 +22,166 @@ async def test_sigterm_waits_for_a_running_durable_call(harness: Harness) -> Non
 
     assert (await checkout.result(call_id)).status == 201
     assert await harness.depth("meshq.orders.v1.work") == (0, 0)
+
+
+async def test_sigterm_waits_for_a_running_request_reply_call(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    call = checkout.call("orders", "POST /")
+    request = await orders.app.next_request()
+
+    shutdown = orders.terminate()
+    await asyncio.sleep(20)
+    assert not shutdown.done()
+    request.respond(201)
+
+    assert (await call).status == 201
+    await shutdown
+    assert harness.now - request.received_at < 21
+
+
+async def test_sigterm_waits_until_the_retry_of_a_failed_message_is_confirmed(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="2:1m")
+    checkout = await harness.start_client("checkout")
+    await checkout.send("orders")
+    request = await orders.app.next_request()
+
+    shutdown = orders.terminate()
+    with harness.faults.hold_confirms(orders):
+        request.respond(500)
+        await asyncio.sleep(2)
+        assert not shutdown.done()
+    await shutdown
+
+    assert await harness.depth("meshq.orders.v1.work") == (0, 0)
+
+
+async def test_sigterm_requeues_messages_that_have_not_started(harness: Harness) -> None:
+    first = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    checkout = await harness.start_client("checkout")
+    await checkout.send("orders", "POST /running")
+    running = await first.app.next_request()
+    await checkout.send("orders", "POST /durable")
+    checkout.call("orders", "POST /request-reply")
+    await harness.settle()
+
+    shutdown = first.terminate()
+    second = await harness.start("orders")
+    taken_over = await second.app.next_requests(2)
+    running.respond(200)
+    await shutdown
+
+    assert {(request.target, request.attempt) for request in taken_over} == {("/durable", 1), ("/request-reply", 1)}
+    assert first.app.requests == [running]
+
+
+async def test_application_can_call_other_services_during_the_drain(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    billing = await harness.start("billing")
+    billing.app.respond_with(200)
+    await billing.send("orders")
+    await orders.app.next_request()
+
+    orders.terminate()
+    await asyncio.sleep(5)
+
+    assert (await orders.call("billing")).status == 200
+
+
+async def test_sigterm_waits_for_the_applications_own_calls(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, after=10)
+    checkout = await harness.start_client("checkout")
+    call = checkout.call("orders")
+    await harness.settle()
+
+    await checkout.terminate()
+
+    assert (await call).status == 200
+
+
+async def test_sigterm_empties_the_spool_when_the_broker_returns_in_time(harness: Harness, tmp_path: Path) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
+    with harness.faults.outage("broker", checkout):
+        call_id = await checkout.send("orders")
+        shutdown = checkout.terminate()
+        await asyncio.sleep(10)
+    await shutdown
+
+    assert (await orders.app.next_request()).id == call_id
+
+
+async def test_instance_is_draining_and_then_deregistered(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+
+    async def states() -> list[str]:
+        await asyncio.sleep(1)
+        return [each["state"] for each in (await checkout.request("GET /v1/services/orders")).json()["instances"]]
+
+    await checkout.send("orders")
+    request = await orders.app.next_request()
+    shutdown = orders.terminate()
+    assert await states() == ["draining"]
+    assert (await orders.admin("GET /readyz")).json()["checks"]["drain"] == "draining"
+    request.respond(200)
+    await shutdown
+    assert await states() == []
+
+
+async def test_slow_registry_does_not_delay_the_shutdown(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    harness.faults.latency("registry", 60)
+    began = harness.now
+    await orders.terminate()
+    assert harness.now - began < 1
+
+
+async def test_sigterm_ends_a_blocking_query_without_waiting_for_it(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    await checkout.api("POST /v1/self/drain")
+    await asyncio.sleep(1)
+    index = (await checkout.request("GET /v1/services")).headers["Meshq-Index"]
+    query = checkout.request(f"GET /v1/services?wait=60s&index={index}")
+    await harness.settle()
+    began = harness.now
+    await checkout.terminate()
+    assert (await query).status == 200
+    assert harness.now - began < 1
+
+
+@pytest.mark.parametrize("hook", [False, True], ids=["api", "preStop hook"])
+async def test_waiting_for_the_drain_returns_when_nothing_is_in_flight(harness: Harness, hook: bool) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    send, path = (orders.admin, "/drained") if hook else (orders.request, "/v1/self/drain/wait")
+    assert (await send(f"GET {path}?timeout=soon")).error == "bad-request"
+    assert (await send(f"GET {path}?timeout=1s")).error == "deadline"  # idle, but not draining
+
+    checkout.call("orders")
+    await checkout.send("orders")
+    requests = await orders.app.next_requests(2)
+    started = await orders.api("POST /v1/self/drain")
+    assert (started.status, started.json()) == (202, {"state": "draining", "inFlight": 2, "drained": False})
+
+    began = harness.now
+    expired = await send(f"GET {path}?timeout=3s")
+    assert (expired.status, expired.json()["retryable"], harness.now - began) == (504, True, pytest.approx(3))
+
+    waiting = send(f"GET {path}")
+    for request in requests:
+        await asyncio.sleep(5)
+        assert not waiting.done()
+        request.respond(200)
+    drained = await waiting
+    assert (drained.status, drained.json()) == (200, {"state": "draining", "inFlight": 0, "drained": True})
+    assert (await orders.api("POST /v1/self/drain")).json()["drained"] is True
+
+
+async def test_oldest_of_too_many_waiting_hooks_is_rejected(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    hooks = [orders.admin("GET /drained") for _ in range(17)]
+    await harness.settle()
+    await orders.api("POST /v1/self/drain")
+    assert [(await hook).status for hook in hooks] == [503] + [200] * 16

@@ -1,0 +1,427 @@
+"""The effect of every setting on a running sidecar. tests/unit/settings tests how settings are parsed.
+
+Settings that select servers or configure the process are in tests/e2e/sidecar/test_settings.py.
+"""
+
+import asyncio
+import dataclasses
+import json
+import re
+from pathlib import Path
+
+import dns.message
+import pytest
+
+from meshq.core.topology import Queue, Topology
+from meshq.settings import Settings
+from tests.support import ROOT
+from tests.support.harness import App, Harness, Pod
+
+KIB, MIB = 2**10, 2**20
+
+
+def test_every_setting_has_a_test_named_after_it() -> None:
+    files = Path(__file__), ROOT / "tests" / "e2e" / "sidecar" / "test_settings.py"
+    names = [name for file in files for name in re.findall(r"def test_(\w+)", file.read_text())]
+    settings = sorted((field.name for field in dataclasses.fields(Settings)), key=len, reverse=True)
+    tested = {next((each for each in settings if name.startswith(f"{each}_")), None) for name in names}
+    assert set(settings) - tested == set()
+
+
+async def start_pair(harness: Harness, **checkout_settings: str) -> tuple[Pod, Pod]:
+    """Return `orders`, which responds to everything with 200, and its caller `checkout`."""
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    return orders, await harness.start_client("checkout", **checkout_settings)
+
+
+async def resolve(pod: Pod, name: str) -> list[str]:
+    """Return the A records of `name` from the pod's mesh DNS."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", pod.dns_port)
+    writer.write(dns.message.make_query(name, "A").to_wire(prepend_length=True))
+    answer = dns.message.from_wire(await reader.readexactly(int.from_bytes(await reader.readexactly(2))))
+    writer.close()
+    return [str(record) for records in answer.answer for record in records]
+
+
+async def consume(harness: Harness, queue: str) -> list[bytes]:
+    """Declare a queue as an external AMQP client. The returned list collects the bodies of its messages."""
+    client = await harness.broker_client("legacy")
+    bodies: list[bytes] = []
+    await client.declare(Topology(queues=(Queue(queue, ()),)))
+    client.subscribe(queue, 10, lambda delivery: bodies.append(delivery.body))
+    return bodies
+
+
+# --- identity ---------------------------------------------------------------------------------------------------------
+
+
+async def test_service_is_the_address_and_the_caller_name(harness: Harness) -> None:
+    orders, checkout = await start_pair(harness)
+    assert (await checkout.call("orders")).status == 200
+    assert orders.app.requests[0].headers["Meshq-Caller"] == "checkout"
+
+
+async def test_service_version_decides_which_selectors_match(harness: Harness) -> None:
+    orders = await harness.start("orders", "2.3.1")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    assert (await checkout.call("orders@^2.3")).headers["Meshq-Served-By"] == "orders/2.3.1/orders-1"
+    assert (await checkout.call("orders@^2.4")).error == "no-such-version"
+    assert (await checkout.call("orders@1")).error == "no-such-version"
+
+
+async def test_serves_adds_major_versions_for_both_kinds_of_call(harness: Harness) -> None:
+    orders = await harness.start("orders", "2.0.0", MESHQ_SERVES="1")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    for address in ("orders@1", "orders@2"):
+        await checkout.call(address)
+        await checkout.result(await checkout.send(address))
+    topics = [request.headers["Meshq-Topic"] for request in orders.app.requests]
+    assert topics == ["orders.v1", "orders.v1", "orders.v2", "orders.v2"]
+
+
+async def test_instance_is_the_id_in_discovery_and_responses(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_INSTANCE="Blue_7")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    assert (await checkout.call("orders")).headers["Meshq-Served-By"] == "orders/1.0.0/blue-7"
+    assert [each["id"] for each in (await checkout.request("GET /v1/services/orders")).json()["instances"]] == [
+        "blue-7"
+    ]
+
+
+@pytest.mark.parametrize(("workload", "new_version_is_called"), [("orders", True), ("orders-canary", False)])
+async def test_workload_makes_major_versions_share_unversioned_calls(
+    harness: Harness, workload: str, new_version_is_called: bool
+) -> None:
+    old = await harness.start("orders", "1.0.0", MESHQ_WORKLOAD="orders")
+    old.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    await checkout.call("orders")  # makes version 1 current
+    await asyncio.sleep(6)
+    new = await harness.start("orders", "2.0.0", MESHQ_WORKLOAD=workload)
+    new.app.respond_with(200)
+    for _ in range(12):
+        await checkout.call("orders")
+    assert len(old.app.requests) > 1
+    assert bool(new.app.requests) is new_version_is_called
+
+
+async def test_wait_for_delays_readiness_until_the_dependency_is_ready(harness: Harness) -> None:
+    orders = harness.create("orders", MESHQ_WAIT_FOR="billing@2")
+    await orders.app.start()
+    await orders.start()
+    await harness.start("billing", "1.0.0")
+    await asyncio.sleep(10)
+    assert not await orders.is_ready()
+    await harness.start("billing", "2.0.0")
+    await harness.until(orders.is_ready)
+
+
+# --- the application --------------------------------------------------------------------------------------------------
+
+
+async def test_app_port_is_where_requests_are_delivered(harness: Harness) -> None:
+    app = App(harness.network, timeout=60)
+    await app.start()
+    app.respond_with(201)
+    await harness.start("orders", MESHQ_APP_PORT=str(app.port))
+    checkout = await harness.start_client("checkout")
+    assert (await checkout.call("orders")).status == 201
+
+
+async def test_app_health_is_probed_and_decides_readiness(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_HEALTH="/healthz")
+    assert {probe.target for probe in orders.app.probes} == {"/healthz"}
+    orders.app.health_status = 500
+    await asyncio.sleep(20)
+    assert not await orders.is_ready()
+
+
+async def test_app_host_replaces_the_host_of_requests_and_probes(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_HOST="shop.example", MESHQ_APP_HEALTH="/healthz")
+    checkout = await harness.start_client("checkout")
+    checkout.call("orders")
+    assert (await orders.app.next_request()).headers.get_list("Host") == ["shop.example"]
+    assert orders.app.probes[0].headers["Host"] == "shop.example"
+
+
+async def test_app_token_is_sent_with_requests_and_probes(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_TOKEN="s3cret", MESHQ_APP_HEALTH="/healthz")
+    checkout = await harness.start_client("checkout")
+    checkout.call("orders", headers={"Meshq-App-Token": "forged"})
+    await checkout.send("orders")
+    for request in (*await orders.app.next_requests(2), orders.app.probes[0]):
+        assert request.headers.get_list("Meshq-App-Token") == ["s3cret"]
+
+
+@pytest.mark.parametrize("limit", [1, 5, 20])
+async def test_app_concurrency_limits_requests_in_flight(harness: Harness, limit: int) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY=str(limit))
+    checkout = await harness.start_client("checkout")
+    for _ in range(limit + 2):
+        checkout.call("orders")
+    await asyncio.sleep(5)
+    assert len(orders.app.in_flight) == limit
+    assert (await orders.status())["capacity"] == limit
+
+
+async def test_app_timeout_ends_a_request_that_takes_longer(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_TIMEOUT="7s")
+    checkout = await harness.start_client("checkout")
+    call = checkout.call("orders", "POST /")
+    request = await orders.app.next_request()
+    assert (await call).status == 504
+    assert harness.now - request.received_at == pytest.approx(7, abs=0.05)
+    assert request.disconnected
+
+
+async def test_drain_timeout_bounds_the_shutdown(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_DRAIN_TIMEOUT="7s")
+    checkout = await harness.start_client("checkout")
+    await checkout.send("orders")
+    await orders.app.next_request()
+    began = harness.now
+    await orders.terminate()
+    assert harness.now - began == pytest.approx(7, abs=0.6)
+    assert await harness.depth("meshq.orders.v1.work") == (1, 0)
+
+
+# --- ports and names --------------------------------------------------------------------------------------------------
+
+
+async def test_port_serves_the_api_on_loopback_only(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout", MESHQ_PORT="4100")
+    assert (await checkout.request("GET /v1/self", port=4100)).json()["service"] == "checkout"
+    with pytest.raises(ConnectionRefusedError):
+        await checkout.request("GET /v1/self", port=4100, host="10.1.2.3")
+
+
+async def test_admin_port_serves_probes_on_all_addresses_but_not_the_api(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout", MESHQ_ADMIN_PORT="4101")
+    assert (await checkout.request("GET /livez", port=4101, host="10.1.2.3")).status == 200
+    assert (await checkout.request("GET /v1/self", port=4101)).status == 404
+
+
+async def test_dns_port_serves_mesh_names(harness: Harness) -> None:
+    _, checkout = await start_pair(harness, MESHQ_DNS_PORT="4102")
+    assert checkout.dns_port == 4102
+    assert await resolve(checkout, "orders.mesh") == ["127.0.0.1"]
+
+
+async def test_intercept_routes_each_port_to_its_service(harness: Harness) -> None:
+    billing = await harness.start("billing")
+    billing.app.respond_with(200)
+    _, checkout = await start_pair(harness, MESHQ_INTERCEPT="8081=billing@1,8082=orders")
+    assert (await checkout.request("GET /", port=8081)).headers["Meshq-Served-By"].startswith("billing/")
+    assert (await checkout.request("GET /", port=8082)).headers["Meshq-Served-By"].startswith("orders/")
+
+
+async def test_host_ports_route_by_host_and_do_not_serve_the_api(harness: Harness) -> None:
+    _, checkout = await start_pair(harness, MESHQ_HOST_PORTS="80,8080")
+    for port in (80, 8080):
+        assert (await checkout.request("GET /", port=port, headers={"Host": "orders.mesh"})).status == 200
+        assert (await checkout.request("GET /v1/self", port=port)).error == "misdirected"
+
+
+async def test_domain_replaces_the_suffix_of_mesh_host_names(harness: Harness) -> None:
+    _, checkout = await start_pair(harness, MESHQ_DOMAIN="shop")
+    assert (await checkout.request("GET /", headers={"Host": "orders.shop"})).status == 200
+    assert (await checkout.request("GET /", headers={"Host": "orders.mesh"})).error == "misdirected"
+    assert await resolve(checkout, "orders.shop") == ["127.0.0.1"]
+
+
+@pytest.mark.parametrize(("capture", "addresses", "status"), [("1", ["127.0.0.1"], 200), ("0", [], 421)])
+async def test_dns_capture_takes_over_cluster_names(
+    harness: Harness, capture: str, addresses: list[str], status: int
+) -> None:
+    name = "orders.shop.svc.cluster.local"
+    _, checkout = await start_pair(harness, MESHQ_DNS_CAPTURE=capture, MESHQ_HOST_PORTS="80")
+    assert await resolve(checkout, name) == addresses
+    assert (await checkout.request("GET /", port=80, headers={"Host": name})).status == status
+
+
+async def test_passthrough_forwards_only_the_listed_hosts(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="203.0.113.7")
+    # Nothing listens there, so a forwarded request is a bad gateway.
+    for host, error in (("203.0.113.7", "bad-gateway"), ("203.0.113.8", "misdirected")):
+        assert (await checkout.request(f"GET http://{host}/", headers={"Host": host})).error == error
+
+
+# --- access -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("origins", "status"), [("", 200), ("any", 200), ("local", 403)])
+async def test_origins_decides_whether_foreign_web_pages_may_call(harness: Harness, origins: str, status: int) -> None:
+    _, checkout = await start_pair(harness, MESHQ_ORIGINS=origins)
+    assert (await checkout.call("orders", headers={"Origin": "https://evil.example"})).status == status
+
+
+async def test_api_token_is_required_and_never_reaches_an_application(harness: Harness) -> None:
+    orders, checkout = await start_pair(harness, MESHQ_API_TOKEN="s3cret")
+    assert (await checkout.call("orders")).error == "denied"
+    assert (await checkout.call("orders", headers={"Meshq-Token": "s3cre"})).error == "denied"
+    assert (await checkout.api("POST /v1/self/pause")).error == "denied"
+    assert (await checkout.call("orders", headers={"Meshq-Token": "s3cret"})).status == 200
+    assert (await checkout.request("POST /v1/self/resume", headers={"Meshq-Token": "s3cret"})).status == 200
+    assert [request.headers.get("Meshq-Token") for request in orders.app.requests] == [None]
+
+
+async def test_access_log_has_a_line_for_each_side_of_a_call_only_if_enabled(harness: Harness) -> None:
+    async def logged_directions(caller: Pod, service: str) -> list[str]:
+        harness.logs.clear()
+        await caller.call(service)
+        return [vars(record)["fields"]["direction"] for record in harness.logs if record.name == "meshq.access"]
+
+    _, quiet = await start_pair(harness)
+    billing = await harness.start("billing", MESHQ_ACCESS_LOG="1")
+    billing.app.respond_with(200)
+    assert await logged_directions(quiet, "orders") == []
+    assert await logged_directions(billing, "billing") == ["in", "out"]
+
+
+# --- durable messages -------------------------------------------------------------------------------------------------
+
+
+async def test_retry_sets_attempts_and_delays(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="3:2s,9s")
+    orders.app.respond_with(500)
+    checkout = await harness.start_client("checkout")
+    await checkout.send("orders")
+    await asyncio.sleep(30)
+    first, second, third = (request.received_at for request in orders.app.requests)
+    assert (second - first, third - second) == pytest.approx((2, 9), abs=0.1)
+    assert [letter["reason"] for letter in await harness.dead_letters("orders.v1")] == ["attempts"]
+
+
+@pytest.mark.parametrize(("ordered", "status"), [("1", 202), ("0", 400)])
+async def test_ordered_decides_whether_keyed_calls_are_accepted(harness: Harness, ordered: str, status: int) -> None:
+    orders = await harness.start("orders", MESHQ_ORDERED=ordered)
+    checkout = await harness.start_client("checkout")
+    response = await checkout.call("orders", "POST /", headers={"Prefer": "respond-async", "Meshq-Key": "cart-1"})
+    await harness.settle()
+    assert (response.status, len(orders.app.requests)) == (status, int(ordered))
+
+
+async def test_durable_off_leaves_only_request_reply(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_DURABLE="0")
+    orders.app.respond_with(200)
+    checkout = await harness.start("checkout")
+    assert (await checkout.call("orders")).status == 200
+    assert (await checkout.call("orders", "POST /", headers={"Prefer": "respond-async"})).status >= 400
+    assert (await orders.call("checkout", "POST /", headers={"Prefer": "respond-async"})).status == 400
+    subscription = {"event": "payments.settled@1", "path": "/on"}
+    assert (await orders.api("PUT /v1/subscriptions/settled", json=subscription)).status == 400
+    own_queues = [
+        name for name in harness.hub.queue_names if name.startswith("meshq.orders.") and ".reply." not in name
+    ]
+    assert own_queues == ["meshq.orders.v1.call"]
+
+
+async def test_subscribe_delivers_events_to_the_path(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="settled:payments.settled@1=/on/settled")
+    payments = await harness.start_client("payments")
+    await payments.publish("payments.settled", json={"id": 7})
+    request = await orders.app.next_request()
+    assert (request.target, request.json()) == ("/on/settled", {"id": 7})
+
+
+async def test_log_events_keeps_events_for_later_subscribers(harness: Harness) -> None:
+    payments = await harness.start_client("payments", MESHQ_LOG_EVENTS="payments.settled")
+    await payments.publish("payments.settled", json={"id": 7})
+    orders = await harness.start("orders")
+    subscription = {"event": "payments.settled@1", "path": "/on", "mode": "replay", "from": "first"}
+    assert (await orders.api("PUT /v1/subscriptions/history", json=subscription)).status == 201
+    assert (await orders.app.next_request()).json() == {"id": 7}
+
+
+async def test_publish_sends_an_event_to_an_existing_queue(harness: Harness) -> None:
+    bodies = await consume(harness, "legacy-orders")
+    sinks = [{"event": "orders.placed", "to": {"queue": "legacy-orders"}}]
+    orders = await harness.start_client("orders", MESHQ_PUBLISH=json.dumps(sinks))
+    assert (await orders.publish("orders.placed", body=b"tea")).status == 202
+    assert await harness.until(lambda: bodies) == [b"tea"]
+
+
+async def test_call_sends_a_request_to_an_external_worker(harness: Harness) -> None:
+    bodies = await consume(harness, "thumbnails")
+    workers = [{"service": "thumbnails", "to": {"queue": "thumbnails"}}]
+    orders = await harness.start_client("orders", MESHQ_CALL=json.dumps(workers))
+    orders.call("thumbnails", "POST /", body=b"cat.png")
+    assert await harness.until(lambda: bodies) == [b"cat.png"]
+
+
+# --- the spool --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("ack", "accepted_without_confirm"), [("spool", True), ("confirm", False), ("", False)])
+async def test_ack_decides_whether_acceptance_waits_for_the_broker(
+    harness: Harness, tmp_path: Path, ack: str, accepted_without_confirm: bool
+) -> None:
+    _, checkout = await start_pair(harness, MESHQ_ACK=ack, MESHQ_SPOOL_DIR=str(tmp_path))
+    with harness.faults.hold_confirms(checkout):
+        call = checkout.call("orders", "POST /", headers={"Prefer": "respond-async"})
+        await asyncio.sleep(0.1)
+        assert call.done() is accepted_without_confirm
+    assert (await call).status == 202
+
+
+async def test_spool_dir_keeps_durable_calls_across_a_restart(harness: Harness, tmp_path: Path) -> None:
+    orders, checkout = await start_pair(harness, MESHQ_SPOOL_DIR=str(tmp_path))
+    harness.faults.outage("broker", checkout)
+    call_id = await checkout.send("orders")
+    await checkout.kill()
+    await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
+    await harness.until(lambda: orders.app.requests)
+    assert [request.id for request in orders.app.requests] == [call_id]
+
+
+async def test_spool_limit_rejects_calls_that_do_not_fit(harness: Harness, tmp_path: Path) -> None:
+    _, checkout = await start_pair(harness, MESHQ_SPOOL_DIR=str(tmp_path), MESHQ_SPOOL_LIMIT="2MiB")
+    harness.faults.outage("broker", checkout)
+    await checkout.send("orders", body=bytes(100 * KIB))
+    response = await checkout.call("orders", "POST /", headers={"Prefer": "respond-async"}, body=bytes(2 * MIB))
+    assert response.error == "unavailable"
+
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+
+
+async def test_max_body_limits_the_callers_requests(harness: Harness) -> None:
+    _, checkout = await start_pair(harness, MESHQ_MAX_BODY="1KiB")
+    assert (await checkout.call("orders", "POST /", body=bytes(KIB))).status == 200
+    assert (await checkout.call("orders", "POST /", body=bytes(KIB + 1))).error == "too-large"
+
+
+async def test_max_body_limits_the_receivers_requests_and_responses(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_BODY="1KiB")
+    checkout = await harness.start_client("checkout")
+    orders.app.respond_with(200, bytes(KIB))
+    assert (await checkout.call("orders", "POST /", body=bytes(KIB))).status == 200
+    assert (await checkout.call("orders", "POST /", body=bytes(KIB + 1))).error == "too-large"
+    orders.app.respond_with(200, bytes(KIB + 1))
+    assert (await checkout.call("orders")).error == "bad-gateway"
+
+
+async def test_max_header_limits_request_and_response_headers(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_HEADER="2KiB")
+    checkout = await harness.start_client("checkout", MESHQ_MAX_HEADER="2KiB")
+    orders.app.respond_with(200, headers={"X-Big": "x" * KIB})
+    assert (await checkout.call("orders", headers={"X-Big": "x" * KIB})).status == 200
+    assert (await checkout.call("orders", headers={"X-Big": "x" * 2 * KIB})).status == 431
+    assert (await checkout.call("orders", f"GET /{'x' * 2 * KIB}")).status == 414
+    orders.app.respond_with(200, headers={"X-Big": "x" * 2 * KIB})
+    assert (await checkout.call("orders")).error == "bad-gateway"
+
+
+async def test_max_memory_leaves_messages_in_the_queue_when_half_of_it_is_used(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_MEMORY="16MiB")
+    checkout = await harness.start_client("checkout")
+    for _ in range(14):
+        checkout.call("orders", "POST /", body=bytes(MIB))
+        await harness.settle()
+    await asyncio.sleep(1)
+    assert 4 * MIB < await orders.metric("meshq_held_bytes") <= 8 * MIB
+    assert (await harness.depth("meshq.orders.v1.call")).ready > 0
