@@ -21,7 +21,7 @@ from xdist.scheduler import LoadFileScheduling
 from tests.compat import programs
 from tests.support import ROOT
 from tests.support.harness import Harness
-from tests.support.servers import find, kubernetes, redis_sets
+from tests.support.servers import find, kubernetes, redis_sets, requirements
 from tests.support.servers.docker import SMALL_PLAN, docker_available, rabbitmq_container, redis_container
 from tests.support.servers.processes import NoServer
 from tests.support.servers.processes import free_port as find_free_port
@@ -148,6 +148,25 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileSche
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("docker") and not docker_available():
         raise NoServer(f"{NO_DOCKER}: start one, so that the tests marked `docker` can run")
+    if item.get_closest_marker("needs_linux"):
+        requirements.require_linux()
+    if item.get_closest_marker("needs_root"):
+        requirements.require_root()
+    for mark in item.iter_markers("needs_program"):
+        for name in mark.args:
+            requirements.require_program(name)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Report a test as skipped if it, or one of its fixtures, raised MissingRequirement."""
+    report = yield
+    if call.excinfo and call.excinfo.errisinstance(requirements.MissingRequirement) and requirements.may_skip():
+        report.outcome = "skipped"
+        report.longrepr = (str(item.path), (item.location[1] or 0) + 1, f"Skipped: {call.excinfo.value}")
+    return report
 
 
 # --- the harness ----------------------------------------------------------------------------------------------------------

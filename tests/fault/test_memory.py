@@ -21,6 +21,7 @@ AT_ONCE = 12
 DURABLE = {"Prefer": "respond-async"}
 
 
+@pytest.mark.needs_linux
 def test_large_bodies_in_all_ways_at_once(broker_url: str, redis_url: str, tmp_path: Path) -> None:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         pod = found.pod("orders", subscribe="settled:payments.settled@1=/on/settled", retry="2:1s")

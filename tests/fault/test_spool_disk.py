@@ -13,6 +13,7 @@ import pytest
 from meshq.adapters.spool.disk import DiskSpool
 from meshq.ports import Spooled
 from tests.contract.broker.backends import eventually
+from tests.support.servers.requirements import MissingRequirement, require_root
 from tests.support.spools import appended, filled, ids, left, life, publication, taken
 
 
@@ -59,20 +60,18 @@ class SmallDisk(Disk):
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
-    """Only root mounts."""
+    require_root()
     path = tmp_path / "small"
     path.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k,mode=700", "tmpfs", path], check=True)
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k,mode=700", "tmpfs", path], check=False).returncode:
+        raise MissingRequirement("needs permission to mount a tmpfs, which root in a container may lack")
     try:
         yield SmallDisk(path)
     finally:
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
-DISKS = ["limited", "small"] if os.geteuid() == 0 else ["limited"]
-
-
-@pytest.fixture(params=DISKS)
+@pytest.fixture(params=["limited", "small"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
     if request.param == "small":
         found: SmallDisk = request.getfixturevalue("small_disk")
@@ -183,7 +182,7 @@ def test_a_process_starts_on_a_full_disk_and_gets_rid_of_what_is_there(disk: Dis
         assert left(disk.path) == []
 
 
-@pytest.mark.parametrize("disk", [DISKS[-1]], indirect=True)  # rights do not keep root from writing
+@pytest.mark.parametrize("disk", ["small" if os.geteuid() == 0 else "limited"], indirect=True)  # root ignores chmod
 def test_a_read_only_disk_can_be_emptied_and_written_again_when_it_can(disk: Disk) -> None:
     life(disk.path, lambda spool: filled(spool, 1, 2))
     disk.make(writable=False)

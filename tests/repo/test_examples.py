@@ -20,6 +20,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.support import ROOT
+from tests.support.servers.requirements import require_program
 
 EXAMPLES = ROOT / "examples"
 SHOP = EXAMPLES / "shop"
@@ -46,7 +47,7 @@ class App:
     """An app under way. It says where it listens in its first line, so starting it waits for no more than that."""
 
     def __init__(self, file: str, **env: str) -> None:
-        program = "node" if file.endswith(".mjs") else sys.executable
+        program = require_program("node") if file.endswith(".mjs") else sys.executable
         clean = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         self.process = subprocess.Popen(
             [program, file], cwd=SHOP, env={**clean, "PORT": "0", **env}, stdout=subprocess.PIPE, text=True

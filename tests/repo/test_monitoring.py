@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 from typing import Any
 
@@ -10,7 +9,6 @@ import pytest
 from ruamel.yaml import YAML
 
 from scripts.docs.metrics import METRICS
-from tests.support.servers.processes import NoServer
 
 FOLDER = METRICS.parents[1] / "broker-config" / "monitoring"
 OF_PROMETHEUS = {"instance", "le"}
@@ -66,9 +64,8 @@ def test_each_alert_says_what_to_do() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.needs_program("promtool")
 def test_prometheus_takes_the_rules() -> None:
-    if shutil.which("promtool") is None:
-        raise NoServer("the alert rules are checked by promtool (on Debian: apt-get install prometheus)")
     done = subprocess.run(
         ["promtool", "check", "rules", FOLDER / "alerts.yaml"], capture_output=True, text=True, timeout=60, check=False
     )

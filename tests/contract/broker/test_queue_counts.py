@@ -27,8 +27,8 @@ from tests.contract.broker.backends import (
 )
 from tests.support.servers.find import PROMETHEUS_URLS, RABBITMQ_URL
 from tests.support.servers.management import Management
-from tests.support.servers.processes import NoServer
 from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.requirements import MissingRequirement
 
 NAME = "meshq.orders.v1.work"
 CONFIRMED = Published.CONFIRMED
@@ -89,7 +89,7 @@ class RabbitCounting(RabbitBackend, CountingBackend):
 
 def prometheus(cluster: Cluster, url: str) -> RabbitPrometheus:
     if not cluster.prometheus_urls:
-        raise NoServer(f"set {PROMETHEUS_URLS} to every node's metrics, or run the tests without {RABBITMQ_URL}")
+        raise MissingRequirement(f"needs {PROMETHEUS_URLS} (the metrics URL of every node) if {RABBITMQ_URL} is set")
     return RabbitPrometheus(url, cluster.prometheus_urls, SystemClock())
 
 

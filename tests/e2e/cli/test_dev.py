@@ -16,6 +16,7 @@ from ruamel.yaml import YAML
 
 from tests.support.processes.dev_mesh import ROOT, Dev, ask, echo, free_ports, meshq, running, wait_gone, write_mesh
 from tests.support.servers.processes import wait_for
+from tests.support.servers.requirements import require_program
 
 SHOP = ROOT / "examples" / "shop"
 SUMMARY = r"(\d+) calls, (\d+) answered, 0 not answered, 0 not as expected"
@@ -23,6 +24,7 @@ SUMMARY = r"(\d+) calls, (\d+) answered, 0 not answered, 0 not as expected"
 
 def shop_copy(folder: Path) -> tuple[Path, dict[str, int]]:
     """The shop on ports of its own. Returns the folder and the ports by what they are for."""
+    require_program("node")
     shutil.copytree(SHOP, folder, ignore=shutil.ignore_patterns(".meshq", "__pycache__"))
     first = free_ports()
     mesh = YAML(typ="safe").load(folder / "mesh.yaml")
@@ -127,7 +129,8 @@ def test_a_taken_port_is_named_with_who_has_it_and_what_moves_it(shop: Shop, tmp
     refused = meshq("dev", "--control-port", "0", cwd=tmp_path / "other")
     assert refused.returncode == 64
     assert f"{taken} (the sidecar of alpha)" in refused.stderr
-    assert f"(process {shop.dev.process.pid})" in refused.stderr
+    if sys.platform == "linux":  # the owner of a port is read from /proc
+        assert f"(process {shop.dev.process.pid})" in refused.stderr
     assert "sidecarPort of alpha" in refused.stderr
 
 
@@ -164,6 +167,7 @@ def test_the_run_ends_when_an_app_is_not_ready_in_time(tmp_path: Path) -> None:
     assert "deaf never became ready" in dev.text
 
 
+@pytest.mark.needs_linux
 def test_an_app_that_listens_elsewhere_is_told_where_it_is_asked(tmp_path: Path) -> None:
     first = free_ports()
     command = f"{sys.executable} -m http.server --bind 127.0.0.1 {first + 50}"
@@ -183,6 +187,7 @@ def test_an_app_is_not_blamed_for_a_broker_that_is_away(tmp_path: Path) -> None:
     assert "the sidecar of alpha never became ready: broker: nothing listens on 127.0.0.1:1" in dev.text
 
 
+@pytest.mark.needs_program("node")
 def test_every_client_finds_the_others_in_its_environment(tmp_path: Path) -> None:
     """Node's fetch reads no HTTP_PROXY and resolves no name under localhost; and it joins URLs, which a path before the app's would not
     outlive."""

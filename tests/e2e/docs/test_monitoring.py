@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,15 +13,14 @@ import pytest
 from tests.repo.test_monitoring import FOLDER, questions
 from tests.support.processes.cli import until
 from tests.support.processes.dev_mesh import ask, echo, free_ports, running, write_mesh
-from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, listening
+from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, listening
+from tests.support.servers.requirements import require_program
 
 
 @contextmanager
 def prometheus(folder: Path, *targets: str) -> Iterator[str]:
     """Its URL, once it answers."""
-    program = shutil.which("prometheus")
-    if program is None:
-        raise NoServer("the alert rules are tried in Prometheus (on Debian: apt-get install prometheus)")
+    program = require_program("prometheus")
     every = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     scraped = [{"job_name": "meshq", "static_configs": [{"targets": targets}]}]
     config = {"global": every, "rule_files": [str(FOLDER / "alerts.yaml")], "scrape_configs": scraped}

@@ -44,6 +44,7 @@ def printed(command: str, folder: Path) -> list[str]:
 
 
 @pytest.mark.long
+@pytest.mark.needs_program("curl")
 def test_every_command_prints_what_the_page_says(tmp_path: Path) -> None:
     first = free_ports()
     with ExitStack() as first_terminal:

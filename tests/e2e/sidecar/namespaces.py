@@ -2,25 +2,29 @@
 
 import fcntl
 import os
-import shutil
 import socket
 import struct
 import subprocess
 from pathlib import Path
 
 from tests.support.processes.pods import ROOT, environment
-from tests.support.servers.processes import NoServer
+from tests.support.servers.requirements import MissingRequirement, require_linux, require_program
 
 SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 
 
 def in_namespaces(*command: str, timeout: float = 120) -> "subprocess.CompletedProcess[str]":
     """In a network and with mounts of its own; nothing that it starts outlives it."""
-    if shutil.which("unshare") is None:
-        raise NoServer("a pod's names need namespaces: install util-linux, on Linux")
+    require_linux()
+    require_program("ip")
     as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
+    isolation = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    unshare = [require_program("unshare"), *as_root, *isolation, "--"]
+    # Ubuntu and most containers forbid unprivileged namespaces, or the use of capabilities in them.
+    if subprocess.run([*unshare, "ip", "link", "set", "lo", "up"], capture_output=True, check=False).returncode:
+        raise MissingRequirement("needs permission to create Linux namespaces (root, or unprivileged user namespaces)")
     return subprocess.run(
-        ["unshare", *as_root, "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--", *command],
+        [*unshare, *command],
         capture_output=True, text=True, check=False, timeout=timeout, cwd=ROOT, env=environment({}),
     )  # fmt: skip
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,19 +15,17 @@ import pytest
 
 from tests.e2e.sidecar.namespaces import in_namespaces
 from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, ask, mesh
-from tests.support.servers.processes import LOOPBACK, NoServer, free_port, wait_for
+from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
+from tests.support.servers.requirements import require_program
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
 def dig(port: int, *words: str) -> str:
     """What dig prints, without its comments on the way there and back."""
-    program = shutil.which("dig")
-    if program is None:
-        raise NoServer("the tests of mesh DNS need dig: install it (on Debian: apt-get install bind9-dnsutils)")
-    command = [program, f"@{LOOPBACK}", "-p", str(port), "+tries=1", "+time=20", *words]
+    command = [require_program("dig"), f"@{LOOPBACK}", "-p", str(port), "+tries=1", "+time=20", *words]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE).stdout
 
 
@@ -80,7 +77,10 @@ def test_dig_finds_services(world: World, options: tuple[str, ...]) -> None:
 
 
 def test_dig_finds_v6_where_the_sidecar_listens_there(world: World) -> None:
-    listens = f"[::1]:{world.port}" in subprocess.run(["ss", "-uln"], capture_output=True, text=True, check=True).stdout
+    listens = (
+        f"[::1]:{world.port}"
+        in subprocess.run([require_program("ss"), "-uln"], capture_output=True, text=True, check=True).stdout
+    )
     said = dig(world.port, "orders.mesh", "AAAA")
     assert "status: NOERROR" in said
     assert ("::1" in short(world.port, "orders.mesh", "AAAA")) is listens

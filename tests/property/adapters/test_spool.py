@@ -11,7 +11,7 @@ from meshq.adapters.spool.disk import DiskSpool, pack, unpack
 from meshq.ports import Publication, Spooled, SpoolRecord
 from tests.support.spools import appended, filled, ids, left, life, publication, taken
 
-MEMORY = "/dev/shm"
+MEMORY = "/dev/shm" if Path("/dev/shm").is_dir() else None
 """A disk whose syncs take no time."""
 ROWS, IN_EACH = 8, 5
 

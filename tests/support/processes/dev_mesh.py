@@ -253,6 +253,9 @@ def wait_gone(pids: list[int]) -> None:
 
 def _alive(pid: int) -> bool:
     """A zombie, which a container without an init leaves for ever, has ended."""
+    if sys.platform != "linux":
+        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True, check=False)
+        return state.stdout.strip()[:1] not in ("", "Z")
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from ruamel.yaml import YAML
 
 from tests.support.processes.dev_mesh import ROOT, Dev, free_ports, running
+from tests.support.servers.requirements import require_program
 
 EXAMPLES = ROOT / "examples"
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -33,6 +34,8 @@ def running_example(
 ) -> Iterator[Example]:
     """It is ready. `folder` is for a copy of all examples, because one may run apps of another; `change` gets that of this one before it
     runs."""
+    if "command: node" in (EXAMPLES / name / "mesh.yaml").read_text():
+        require_program("node")
     shutil.copytree(EXAMPLES, folder, ignore=shutil.ignore_patterns(".meshq", "__pycache__"))
     change(folder / name)
     sidecars, ports, replicas = on_ports_of_its_own(folder / name / "mesh.yaml", free_ports())

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from tests.support import ROOT
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, listening, wait_for
+from tests.support.servers.requirements import require_linux
 
 PATIENCE = 90.0
 """Seconds after which a test that waits for something has failed."""
@@ -201,6 +202,7 @@ class Sidecar:
         return self._memory("VmRSS:")
 
     def _memory(self, name: str) -> int:
+        require_linux()
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(status.partition(name)[2].split()[0]) * 1024
 

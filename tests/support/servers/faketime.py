@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.servers.processes import NoServer
+from tests.support.servers.requirements import MissingRequirement
 
 
 def library() -> str | None:
@@ -20,10 +20,10 @@ class SteppedClock:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Raises NoServer."""
+        """Raises MissingRequirement."""
         preload = library()
         if preload is None:
-            raise NoServer("stepping a clock needs libfaketime (on Debian: apt-get install libfaketime)")
+            raise MissingRequirement("needs libfaketime (on Debian: apt-get install libfaketime)")
         return {
             "LD_PRELOAD": preload,
             "FAKETIME_TIMESTAMP_FILE": str(self._file),

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.servers.processes import ServerProcess, free_port, listening, wait_for
+from tests.support.servers.requirements import require_program
 
 STARTS_WITHIN = 60.0
 CONFIGURATION = """
@@ -36,7 +37,9 @@ def nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
     """One process that keeps its connections to the app. `folder` gets its files."""
     port, http2_port = free_port(), free_port()
     (folder / "nginx.conf").write_text(CONFIGURATION.format(port=port, http2_port=http2_port, app=app_port))
-    server = ServerProcess(["nginx", "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder)
+    server = ServerProcess(
+        [require_program("nginx"), "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder
+    )
     server.start()
     try:
         wait_for(lambda: listening(port) and listening(http2_port), STARTS_WITHIN, "nginx")

@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 
-from tests.support.servers.processes import NoServer
+from tests.support.servers.requirements import require_program, require_root
 
 GROUPS_FROM = 60_000
 """Group ids that nobody has."""
@@ -28,9 +28,10 @@ class Wire:
         return [setpriv, "--regid", self._group, "--clear-groups", "--pdeathsig", "KILL", "--"]
 
     def cut(self) -> None:
-        """Raises NoServer where this is not possible."""
-        if not self.command or shutil.which("iptables") is None:
-            raise NoServer("cutting a node off needs root, setpriv and iptables (on Debian: apt-get install iptables)")
+        """Raises MissingRequirement."""
+        require_root()
+        require_program("setpriv")
+        require_program("iptables")
         self._cut = True
         for rule in self._rules():
             _iptables("--insert", *rule)

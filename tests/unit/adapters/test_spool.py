@@ -107,6 +107,7 @@ def test_what_comes_later_has_a_higher_number_after_a_restart_too(tmp_path: Path
 # --- its size ---------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.needs_linux
 def test_an_empty_spool_gives_the_disk_its_room_back(tmp_path: Path) -> None:
     async def story(spool: DiskSpool) -> None:
         large = [publication(n, bytes(100_000)) for n in range(60)]

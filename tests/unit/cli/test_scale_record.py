@@ -213,7 +213,7 @@ def test_a_trace_that_is_there_is_written_over_only_by_a_whole_one() -> None:
         ("file/trace.csv", "file/trace.csv cannot be written (Not a directory)"),
         (f"{'a' * 300}.csv", "cannot be written (File name too long)"),
         (".", ". is not a regular file, or cannot be overwritten"),
-        ("/dev/full", "/dev/full is not a regular file, or cannot be overwritten"),
+        ("/dev/null", "/dev/null is not a regular file, or cannot be overwritten"),
     ],
 )
 def test_where_nothing_can_be_written_nothing_is_recorded(out: str, says: str) -> None:

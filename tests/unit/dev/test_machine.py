@@ -74,6 +74,7 @@ def test_what_is_not_there_is_named(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.needs_linux
 def test_where_a_session_listens() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         assert listener.getsockname()[1] in (checks.listens_on(os.getsid(0)) or [])
@@ -81,6 +82,7 @@ def test_where_a_session_listens() -> None:
         assert checks.listens_on(silent.pid) == []
 
 
+@pytest.mark.needs_linux
 def test_a_taken_port_is_told_with_its_holder(tmp_path: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         port = listener.getsockname()[1]

@@ -186,6 +186,7 @@ def test_signals_gets_no_secret_that_it_does_not_use(values: dict[str, Any], sec
     assert signals["env"][-2:] == [more, more]
 
 
+@pytest.mark.needs_linux
 def test_redis_keeps_its_users_and_its_password_when_the_disk_is_full(tmp_path: Path) -> None:
     script = container("meshq-redis", password="0" * 16, **BROUGHT_ALONG)["command"][-1].replace("/data", str(tmp_path))
     users = tmp_path / "users.acl"
