@@ -13,7 +13,7 @@ import pytest
 
 from meshq.adapters import sqlite
 from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.ports import Publication, Published, RegistryAway, ReplyHandler, StoreAway
+from meshq.ports import Delivery, Publication, Published, RegistryAway, ReplyHandler, StoreAway
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness
@@ -31,7 +31,7 @@ class Fault:
     pod: "Pod | None"
     """None: every pod, and the control plane."""
     target: str | None = None
-    """The exchange, or the registry or store method, that is affected; None: all of them."""
+    """The exchange, the queue, or the registry or store method, that is affected; None: all of them."""
     value: Any = None
     remaining: float = math.inf
     hits: int = 0
@@ -89,6 +89,18 @@ class Faults:
     def block_sends(self, pod: "Pod | None" = None) -> Fault:
         """Apply backpressure to unconfirmed publishes: request-reply calls and their replies."""
         return self._add("send", pod)
+
+    def hold_deliveries(self, pod: "Pod | None" = None, *, queue: str | None = None) -> Fault:
+        """Keep messages in transit from the broker to the sidecar until the fault ends."""
+        return self._add("delivery", pod, queue)
+
+    async def crash_consumer(self, queue: str) -> None:
+        """Let another consumer take the next message of `queue` and crash, so that the broker redelivers it."""
+        consumer, deliveries = self._harness.hub.connect("crashing-consumer"), list[Delivery]()
+        await consumer.open()
+        consumer.subscribe(queue, 1, deliveries.append)
+        await self._harness.until(lambda: deliveries)
+        consumer.drop("injected crash")
 
     def stall_disk(self) -> Fault:
         """Commit nothing to any spool until the fault ends."""
@@ -193,6 +205,15 @@ class BrokerProxy:
         # RabbitMQ gives the reason a moment later, when it closes the channel.
         asyncio.get_running_loop().call_soon(self._reply_handler.on_refused, exchange, key, "injected denial")
         return True
+
+    def subscribe(self, queue: str, prefetch: int, on_delivery: Callable[[Delivery], None], **options: Any) -> Any:
+        def deliver(delivery: Delivery) -> None:
+            if held := self._faults.hit("delivery", self._pod, queue):
+                held.on_end.append(lambda: on_delivery(delivery))
+            else:
+                on_delivery(delivery)
+
+        return self._client.subscribe(queue, prefetch, deliver, **options)
 
     def send(self, publication: Publication) -> bool:
         if self._is_denied(publication):
