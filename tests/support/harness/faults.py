@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import math
+import random
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -68,6 +69,10 @@ class Faults:
                 each.broker.disconnect(fault)
         return fault
 
+    def raise_error(self, dependency: Literal["registry", "store"], method: str, error: Exception) -> Fault:
+        """Make one registry or store operation raise `error`, such as a permission error, in every pod."""
+        return self._add(f"{dependency} error", None, method, value=error)
+
     def latency(self, dependency: Literal["registry", "store"], seconds: float, pod: "Pod | None" = None) -> Fault:
         """Delay every response of the registry or the store. The operation itself takes effect immediately."""
         return self._add(f"{dependency} latency", pod, value=seconds)
@@ -106,11 +111,15 @@ class Faults:
         """Commit nothing to any spool until the fault ends."""
         return self._add("disk", None)
 
-    def lose_registry_data(self) -> None:
-        """Empty the registry, like a Redis without persistence that restarts."""
+    def lose_registry_data(self, *, same_epoch: bool = False) -> None:
+        """Empty the registry, like a Redis without persistence that restarts.
+
+        Args:
+            same_epoch: The registry keeps its identity, like a Redis that restarts from a very old backup.
+        """
         registry = self._harness.registry
-        kept = ("_generation", "_changed", "_announced", "_announcements")
-        empty = vars(EmbeddedRegistry(self._harness.clock))
+        kept = ("_generation", "_changed", "_announced", "_announcements", "_epoch" if same_epoch else "")
+        empty = vars(EmbeddedRegistry(self._harness.clock, chance=random.Random(random.random())))
         vars(registry).update({name: value for name, value in empty.items() if name not in kept})
         registry.tick()
 
@@ -159,6 +168,8 @@ class ServerProxy:
         return call
 
     def _check(self, method: str) -> None:
+        if fault := self._faults.hit(f"{self._name} error", self._pod, method):
+            raise fault.value
         if self._faults.hit(f"{self._name} outage", self._pod, method):
             raise (RegistryAway if self._name == "registry" else StoreAway)(f"injected {self._name} outage")
 

@@ -25,6 +25,7 @@ from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import Control, management, mesh_on
 from meshq.dns.resolv import read_resolv_conf
 from meshq.ports import Broker, Publication, Published, QueueStats
+from meshq.scaling.sampler import Sampler
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult
 from tests.support.harness.faults import Disk, Faults, ServerProxy
@@ -183,11 +184,18 @@ class Harness:
 
     # --- the control plane --------------------------------------------------------------------------------------------
 
+    def connect_registry(self) -> Any:
+        """Return a registry connection of the control plane. Faults without a `pod` affect it."""
+        return ServerProxy("registry", self.registry, self.faults, None)
+
+    def sampler(self, **options: Any) -> Sampler:
+        """Return the core of `meshq signals` for this mesh. Spawn its `run`, or call its `look` for one evaluation."""
+        return Sampler(self.list_queues, self.connect_registry(), self.clock, **options)
+
     async def control_port(self) -> int:
         """Return the port of the control API, which starts when it is first used."""
         if self._control_port is None:
-            registry: Any = ServerProxy("registry", self.registry, self.faults, None)
-            mesh = mesh_on(self.connect_broker(CONTROL_USER), registry, self.list_queues, self.clock)
+            mesh = mesh_on(self.connect_broker(CONTROL_USER), self.connect_registry(), self.list_queues, self.clock)
             control = Control(mesh, dict, **self.control_options)
             self._cleanup.push_async_callback(control.close)
             self._control_port = await control.start(0)
