@@ -1,169 +1,149 @@
-"""`/v1/self`: what the app may ask of its sidecar about itself."""
+"""`/v1/self`: the sidecar's status, and the application's changes to its metadata and capacity."""
 
-import json
-from collections.abc import Mapping
-from typing import Any
+import asyncio
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.errors import Refused
-from meshq.core.http import HttpResponse
-from meshq.core.instances import Instance, Pause, State
-from meshq.core.names import Version
-from meshq.core.self_requests import MAX_METADATA, MAX_PAIRS, parse_patch, parse_pause, patched
-from meshq_sidecar.api.status import SelfApi
-from meshq_sidecar.membership.pausing import HeldPause, Pausing
-from tests.support.fakes.exchange import OneExchange
-from tests.support.virtual_time import run
+from tests.support.harness import Harness
+
+INVALID_PAUSES = {
+    b"{": "not JSON",
+    b"\xff": "not JSON",
+    b"[" * 100_000: "not JSON",
+    b"[]": "not an object",
+    b'{"for": "soon"}': "for: 'soon'",
+    b'{"for": "0s"}': "above 0",
+    b'{"for": [5]}': "not a duration",
+    b'{"reason": 5}': "reason:",
+    b'{"reason": "a\\nb"}': "reason:",
+    b'{"reason": "' + b"x" * 201 + b'"}': "reason:",
+    b'{"until": "5m"}': "unknown: until",
+    b'{"reason": 1, "for": "x"}': "; for:",
+}
+INVALID_PATCHES = {
+    b'{"metadata": []}': "metadata:",
+    b'{"metadata": {"a": 1}}': "every value",
+    b'{"metadata": {"a": "\\ud800"}}': "every value",
+    b'{"metadata": {"": "a"}}': "every name",
+    b'{"metadata": {"a\\u0000": "a"}}': "every name",
+    b'{"capacity": -1}': "capacity:",
+    b'{"capacity": true}': "capacity:",
+    b'{"capacity": 10001}': "from 0 to 10000",
+    b'{"capacity": "8"}': "capacity:",
+    b'{"state": "ready"}': "unknown: state",
+    # One part is valid, and must not be applied either.
+    b'{"metadata": {"a": "b"}, "capacity": 9}': "MESHQ_APP_CONCURRENCY",
+    b'{"metadata": {"a": "' + b"x" * 4096 + b'"}, "capacity": 3}': "4096 bytes",
+}
 
 
-class World:
-    def __init__(self) -> None:
-        self.clock = ManualClock()
-        self.own, self.ordered = Pausing(self.clock, lambda: None), Pausing(self.clock, lambda: None)
-        self.metadata: Mapping[str, str] = {"zone": "a"}
-        self.capacity: int | None = None
-        self.api = SelfApi(
-            lambda: {"metadata": dict(self.metadata)},
-            self.own,
-            self.ordered,
-            self,  # type: ignore[arg-type]  # as much of Registration as is asked for here
-            self._limit,
-        )
+async def test_status_describes_the_instance_and_its_load(harness: Harness) -> None:
+    orders = await harness.start("orders", "2.1.0", MESHQ_SERVES="1", MESHQ_APP_CONCURRENCY="8")
+    checkout = await harness.start_client("checkout", user="shared")
+    checkout.call("orders")
+    await checkout.send("orders")
+    await orders.app.next_requests(2)
 
-    @property
-    def instance(self) -> Instance:
-        return Instance("shop", "shop-1", Version(1, 0, 0), (1,), State.READY, metadata=self.metadata)
-
-    def describe(self, metadata: Mapping[str, str]) -> None:
-        self.metadata = metadata
-
-    def _limit(self, capacity: int | None) -> None:
-        if capacity == 99:
-            raise ValueError("capacity: too many")
-        self.capacity = capacity
-
-    def ask(self, method: str, what: str, body: Any = None) -> HttpResponse:
-        exchange = OneExchange(method, "/v1/self", [], None if body is None else json.dumps(body).encode())
-        handle = getattr(self.api, f"handle_{what}" if what else "handle")
-
-        async def inside() -> HttpResponse:
-            handle(exchange, exchange.carried, b"/v1/self")
-            (answer,) = exchange.responses
-            return answer
-
-        return run(self.clock, inside())
-
-    def refused(self, method: str, what: str, body: Any = None) -> tuple[str, str]:
-        with pytest.raises(Refused) as refused:
-            self.ask(method, what, body)
-        return refused.value.problem.code.value, refused.value.problem.detail
+    expected = {
+        "service": "orders",
+        "version": "2.1.0",
+        "instance": "orders-1",
+        "state": "ready",
+        "consuming": True,
+        "registered": True,
+        "inFlight": 2,
+        "pending": 0,
+        "capacity": 8,
+        "capacityMost": 8,
+        "identity": "proved",
+        "checks": {"broker": "ok", "registry": "ok", "app": "ok"},
+    }
+    server, client = await orders.status(), await checkout.status()
+    assert {name: server[name] for name in expected} == expected
+    assert sorted(server["topics"]) == ["orders.v1", "orders.v2"]
+    assert [client[name] for name in ("topics", "inFlight", "pending", "capacity", "capacityMost")] == [[], 0, 1, 0, 0]
+    assert client["identity"].startswith("claimed")
 
 
-def test_pausing_and_resuming() -> None:
-    world = World()
-    assert world.ask("POST", "pause", {"reason": "lunch", "for": "5m"}).status == 200
-    assert world.own.held == HeldPause("lunch", world.clock.monotonic() + 300)
-    assert world.ask("POST", "pause").status == 200
-    assert world.own.held == HeldPause("", None)
-    assert world.ask("POST", "resume").status == 200
-    assert world.own.held is None
-    assert world.ask("POST", "resume").status == 200
+async def test_patch_merges_metadata_and_publishes_it(harness: Harness) -> None:
+    orders = await harness.start("orders")
+
+    for patch, expected in [
+        ({"metadata": {"zone": "a", "build": "7"}}, {"zone": "a", "build": "7"}),
+        ({"metadata": {"zone": "b"}}, {"zone": "b", "build": "7"}),
+        ({"metadata": {"build": None, "absent": None}}, {"zone": "b"}),
+        ({}, {"zone": "b"}),
+    ]:
+        assert (await orders.api("PATCH /v1/self", json=patch)).json()["metadata"] == expected
+        await harness.settle()
+        assert (await harness.control("GET /v1/instances/orders-1")).json()["metadata"] == expected
 
 
-@pytest.mark.parametrize(
-    ("until_ms", "said"),
-    [(None, "until an operator resumes it"), (1_700_000_060_000, "until 2023-11-14T22:14:20.000Z")],
-)
-def test_an_operators_pause_is_not_lifted_by_the_app(until_ms: int | None, said: str) -> None:
-    world = World()
+async def test_capacity_limits_concurrent_requests_until_it_is_reset(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="4")
+    checkout = await harness.start_client("checkout")
+    await orders.api("PATCH /v1/self", json={"capacity": 0})
+    for _ in range(6):
+        checkout.call("orders")
 
-    async def order() -> None:
-        world.ordered.obey(Pause("incident", until_ms))
-
-    run(world.clock, order())
-    world.ask("POST", "pause")
-    code, detail = world.refused("POST", "resume")
-    assert code == "denied"
-    for part in ("operator", "incident", said, "meshq resume shop-1"):
-        assert part in detail
-    assert (world.own.held, world.ordered.held is None) == (None, False)
-
-
-def test_describing_itself() -> None:
-    world = World()
-    answer = world.ask("PATCH", "", {"metadata": {"zone": "b", "build": "7"}, "capacity": 8})
-    assert json.loads(answer.body) == {"metadata": {"zone": "b", "build": "7"}}
-    assert world.capacity == 8
-    world.ask("PATCH", "", {"metadata": {"build": None, "never": None}})
-    assert (world.metadata, world.capacity) == ({"zone": "b"}, 8)
-    world.ask("PATCH", "", {"capacity": None})
-    assert world.capacity is None
-    assert world.ask("PATCH", "", {}).status == 200
-
-
-def test_a_patch_is_all_or_nothing() -> None:
-    world = World()
-    assert world.refused("PATCH", "", {"metadata": {"x": "y"}, "capacity": 99}) == (
-        "bad-request",
-        "capacity: too many",
-    )
-    assert world.refused("PATCH", "", {"metadata": {"x": "y" * MAX_METADATA}, "capacity": 3})[0] == "bad-request"
-    assert (world.metadata, world.capacity) == ({"zone": "a"}, None)
+    for patch, expected in [({}, 0), ({"capacity": 2}, 2), ({"metadata": {"a": "b"}}, 2), ({"capacity": None}, 4)]:
+        assert (await orders.api("PATCH /v1/self", json=patch)).json()["capacity"] == expected
+        await asyncio.sleep(0.5)
+        assert len(orders.app.in_flight) == expected
+    assert (await orders.api("PATCH /v1/self", json={"capacity": 4})).status == 200
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
-    [
-        (b"{", "not JSON"),
-        (b"\xff", "not JSON"),
-        (b"[" * 100_000, "not JSON"),
-        (b"[]", "not an object"),
-        (b'{"for": "soon"}', "for: 'soon'"),
-        (b'{"for": "0s"}', "above 0"),
-        (b'{"for": [5]}', "not a duration"),
-        (b'{"reason": 5}', "reason"),
-        (b'{"reason": "a\\nb"}', "reason"),
-        (b'{"reason": "' + b"x" * 201 + b'"}', "reason"),
-        (b'{"until": "5m"}', "unknown: until"),
-    ],
+    ("operation", "bodies"), [("POST /v1/self/pause", INVALID_PAUSES), ("PATCH /v1/self", INVALID_PATCHES)]
 )
-def test_a_malformed_pause(body: bytes, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
-        parse_pause(body)
+async def test_invalid_request_names_its_error_and_changes_nothing(
+    harness: Harness, operation: str, bodies: dict[bytes, str]
+) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="8")
+
+    for body, detail in bodies.items():
+        response = await orders.api(operation, body=body)
+        assert (response.status, response.error) == (400, "bad-request"), body[:50]
+        assert detail in response.json()["detail"]
+
+    own = await orders.status()
+    assert (own["state"], own["metadata"], own["capacity"]) == ("ready", {}, 8)
 
 
-def test_every_fault_of_a_pause_is_named() -> None:
-    with pytest.raises(ValueError, match=r"reason: .*; for: "):
-        parse_pause(b'{"reason": 1, "for": "x"}')
+async def test_pause_accepts_the_longest_reason_and_a_number_of_seconds(harness: Harness) -> None:
+    orders = await harness.start("orders")
+
+    response = await orders.api("POST /v1/self/pause", json={"reason": "x" * 200, "for": 1.5})
+
+    assert (response.status, response.json()["state"]) == (200, "paused")
+    await asyncio.sleep(1.6)
+    assert (await orders.status())["state"] == "ready"
+    assert (await orders.api("POST /v1/self/resume")).status == 200
 
 
-@pytest.mark.parametrize(
-    ("body", "said"),
-    [
-        (b'{"metadata": []}', "metadata"),
-        (b'{"metadata": {"a": 1}}', "every value"),
-        (b'{"metadata": {"a": "\\ud800"}}', "every value"),
-        (b'{"metadata": {"": "a"}}', "every name"),
-        (b'{"metadata": {"a\\u0000": "a"}}', "every name"),
-        (b'{"capacity": -1}', "capacity"),
-        (b'{"capacity": true}', "capacity"),
-        (b'{"capacity": 10001}', "capacity"),
-        (b'{"capacity": "8"}', "capacity"),
-        (b'{"state": "ready"}', "unknown: state"),
-    ],
-)
-def test_a_malformed_patch(body: bytes, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
-        parse_patch(body)
+async def test_metadata_is_limited_to_64_names_and_4096_bytes(harness: Harness) -> None:
+    orders = await harness.start_client("orders")
+    names = [f"k{number}" for number in range(64)]
+
+    for metadata, status in [
+        (dict.fromkeys(names, "v"), 200),
+        ({"one": "more"}, 400),
+        ({"k0": None, "one": "more"}, 200),
+        (dict.fromkeys([*names, "one"]), 200),
+        ({"k": "é" * 2048}, 400),
+        ({"k": "é" * 2047 + "e"}, 200),
+    ]:
+        assert (await orders.api("PATCH /v1/self", json={"metadata": metadata})).status == status
 
 
-def test_metadata_is_bounded() -> None:
-    most = {f"k{n}": "v" for n in range(MAX_PAIRS)}
-    assert patched({}, most) == most
-    with pytest.raises(ValueError, match=f"at most {MAX_PAIRS} names"):
-        patched(most, {"one": "more"})
-    assert patched(most, {"k0": None, "one": "more"})["one"] == "more"
-    with pytest.raises(ValueError, match="bytes"):
-        patched({}, {"k": "é" * (MAX_METADATA // 2)})
+async def test_changes_need_the_csrf_header_and_the_right_method(harness: Harness) -> None:
+    orders = await harness.start("orders")
+
+    for operation in ("PATCH /v1/self", "POST /v1/self/pause", "POST /v1/self/resume", "POST /v1/self/drain"):
+        response = await orders.request(operation, json={})
+        assert (response.status, response.error) == (403, "denied"), operation
+    for path in ("pause", "resume", "drain"):
+        response = await orders.request(f"GET /v1/self/{path}")
+        assert (response.status, response.headers["Allow"]) == (405, "POST")
+
+    assert (await orders.status())["state"] == "ready"

@@ -1,156 +1,112 @@
-"""`/v1/services`: at once, or as soon as the picture is another one."""
+"""`/v1/services`: service discovery and blocking queries."""
 
-import json
-from collections.abc import Awaitable, Callable
+import asyncio
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.errors import Refused
-from meshq.core.instances import ServiceRecord, Snapshot
-from meshq.core.views import LONGEST_WAIT
-from meshq_sidecar.api import services
-from meshq_sidecar.api.services import USUAL_WAIT, ServicesApi
-from tests.support.fakes.exchange import OneExchange, field
-from tests.support.virtual_time import pass_time, run
+from tests.support.harness import Harness, Pod
 
 
-def picture(revision: int, *names: str, stale: bool = False) -> Snapshot:
-    return Snapshot(revision, {name: ServiceRecord(name, {}) for name in names}, stale=stale)
+async def index(pod: Pod) -> int:
+    return int((await pod.request("GET /v1/services")).headers["Meshq-Index"])
 
 
-class World:
-    def __init__(self, clock: ManualClock) -> None:
-        self.clock = clock
-        self.api = ServicesApi()
-        self.api.see(picture(7, "orders"))
+async def test_services_are_unavailable_before_the_first_snapshot(harness: Harness) -> None:
+    harness.faults.outage("registry")
+    checkout = harness.create("checkout", app=False)
+    await checkout.start()
 
-    def ask(self, target: str) -> OneExchange:
-        exchange = OneExchange("GET", target)
-        self.api.handle(exchange, exchange.carried, target.encode())
-        return exchange
+    for target in ("", "/orders", "?index=0&wait=9s", "?index=7&wait=9s"):
+        response = await checkout.request(f"GET /v1/services{target}")
+        assert (response.status, response.error) == (503, "unavailable")
 
 
-def story(test: Callable[[World], Awaitable[None]]) -> None:
-    clock = ManualClock()
+async def test_response_has_the_services_the_index_and_the_stale_flag(harness: Harness) -> None:
+    orders = await harness.start("orders", "2.1.0")
+    versions = [{"version": "2.1.0", "topic": "orders.v2", "instances": 1, "ready": 1, "states": {"ready": 1}}]
 
-    async def inside() -> None:
-        await test(World(clock))
+    assert (await orders.request("GET /v1/services")).json() == [{"name": "orders", "versions": versions}]
+    response = await orders.request("GET /v1/services/orders")
+    assert [instance["id"] for instance in response.json()["instances"]] == ["orders-1"]
+    assert (response.headers["Meshq-Index"], response.headers["Meshq-Stale"]) == (str(orders.revision), "false")
+    unknown = await orders.request("GET /v1/services/unknown")
+    assert (unknown.status, unknown.error) == (404, "unknown-service")
+    assert unknown.headers["Meshq-Index"] == str(orders.revision)
 
-    run(clock, inside())
-
-
-def index(exchange: OneExchange) -> str | None:
-    (answer,) = exchange.responses
-    return field(answer, "meshq-index")
-
-
-def test_before_the_first_picture_nobody_is_known() -> None:
-    async def test(world: World) -> None:
-        world.api = ServicesApi()
-        for path in ("", "/orders", "?index=0&wait=9s", "?index=7&wait=9s"):
-            (answer,) = world.ask(f"/v1/services{path}").responses
-            assert (answer.status, field(answer, "meshq-error")) == (503, "unavailable")
-
-    story(test)
+    harness.faults.outage("registry")
+    await asyncio.sleep(6)
+    assert (await orders.request("GET /v1/services/orders")).headers["Meshq-Stale"] == "true"
 
 
-def test_a_read_says_which_picture_it_is_of_and_whether_it_is_old() -> None:
-    async def test(world: World) -> None:
-        (answer,) = world.ask("/v1/services").responses
-        assert json.loads(answer.body) == [{"name": "orders", "versions": []}]
-        assert (field(answer, "meshq-index"), field(answer, "meshq-stale")) == ("7", "false")
-        world.api.see(picture(7, "orders", stale=True))
-        (answer,) = world.ask("/v1/services/orders").responses
-        assert json.loads(answer.body) == {"name": "orders", "versions": [], "instances": []}
-        assert field(answer, "meshq-stale") == "true"
-        (answer,) = world.ask("/v1/services/nobody").responses
-        assert (answer.status, field(answer, "meshq-index")) == (404, "7")
+async def test_query_does_not_block_unless_it_has_the_current_index_and_a_wait(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    current, began = await index(checkout), harness.now
 
-    story(test)
+    for query in ("wait=30s", "index=0", f"index={current - 1}", f"index={current + 1}", f"index={current}&wait=0s"):
+        assert (await checkout.request(f"GET /v1/services?{query}")).headers["Meshq-Index"] == str(current)
+
+    assert harness.now - began < 0.1
 
 
-@pytest.mark.parametrize(
-    "query", ["", "?wait=30s", "?index=0&wait=30s", "?index=6&wait=30s", "?index=8&wait=30s", "?index=7&wait=0s"]
-)
-def test_what_is_another_picture_already_is_answered_at_once(query: str) -> None:
-    async def test(world: World) -> None:
-        assert index(world.ask("/v1/services" + query)) == "7"
-        assert world.api.waiting == 0
+async def test_blocking_query_returns_at_the_next_change_but_not_for_staleness(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    current = await index(checkout)
+    queries = [checkout.request(f"GET /v1/services{path}?index={current}") for path in ("", "/checkout", "/orders")]
 
-    story(test)
+    with harness.faults.outage("registry", method="changed"):
+        await asyncio.sleep(8)
+    await asyncio.sleep(6)
+    assert await checkout.metric("meshq_waiting_reads") == 3
+    await harness.start("orders")
 
-
-def test_a_read_waits_until_something_changed() -> None:
-    async def test(world: World) -> None:
-        reads = [world.ask(f"/v1/services{path}?index=7&wait=30s") for path in ("", "/orders", "/new")]
-        await pass_time(10)
-        world.api.see(picture(7, "orders", stale=True))
-        assert [read.responses for read in reads] == [[], [], []]
-        world.api.see(picture(9, "orders", "new"))
-        assert [index(read) for read in reads] == ["9", "9", "9"]
-        assert [read.responses[0].status for read in reads] == [200, 200, 200]
-        assert world.api.waiting == 0
-        await pass_time(60)
-        assert [len(read.responses) for read in reads] == [1, 1, 1]
-
-    story(test)
+    for query in queries:
+        assert query.result().status == 200
+        assert int(query.result().headers["Meshq-Index"]) > current
+    assert query.result().json()["name"] == "orders"
+    assert await checkout.metric("meshq_waiting_reads") == 0
 
 
-@pytest.mark.parametrize(("query", "seconds"), [("&wait=30s", 30), ("", USUAL_WAIT), ("&wait=2h", LONGEST_WAIT)])
-def test_a_read_waits_no_longer_than_it_says(query: str, seconds: float) -> None:
-    async def test(world: World) -> None:
-        read = world.ask(f"/v1/services?index=7{query}")
-        await pass_time(seconds - 1)
-        assert (read.responses, world.api.waiting) == ([], 1)
-        await pass_time(2)
-        assert (index(read), world.api.waiting) == ("7", 0)
+async def test_blocking_query_waits_five_minutes_by_default_and_ten_at_most(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    current, began = await index(checkout), harness.now
+    waits = {"&wait=30s": 30, "": 300, "&wait=2h": 600}
+    queries = {wait: checkout.request(f"GET /v1/services?index={current}{wait}") for wait in waits}
 
-    story(test)
-
-
-def test_one_that_hangs_up_is_forgotten() -> None:
-    async def test(world: World) -> None:
-        read = world.ask("/v1/services?index=7&wait=30s")
-        read.hang_up()
-        assert world.api.waiting == 0
-        world.api.see(picture(8))
-        await pass_time(60)
-        assert read.responses == []
-
-    story(test)
+    for wait, seconds in waits.items():
+        assert (await queries[wait]).headers["Meshq-Index"] == str(current)
+        assert harness.now - began == pytest.approx(seconds, abs=0.1)
 
 
-def test_only_so_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(services, "MOST_WAITING", 2)
+async def test_at_most_200_queries_block_and_a_disconnect_frees_a_slot(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    operation = f"GET /v1/services?index={await index(checkout)}&wait=30s"
+    queries = [checkout.request(operation) for _ in range(200)]
+    await harness.settle()
+    assert not any(query.done() for query in queries)
 
-    async def test(world: World) -> None:
-        first, _ = (world.ask("/v1/services?index=7&wait=30s") for _ in range(2))
-        with pytest.raises(Refused) as refused:
-            world.ask("/v1/services?index=7&wait=30s")
-        assert refused.value.problem.code.value == "overloaded"
-        assert world.ask("/v1/services").responses, "who does not wait is answered"
-        first.hang_up()
-        assert world.ask("/v1/services?index=7&wait=30s").responses == []
-
-    story(test)
-
-
-def test_nobody_waits_for_a_sidecar_that_stops() -> None:
-    async def test(world: World) -> None:
-        read = world.ask("/v1/services?index=7&wait=30s")
-        world.api.close()
-        assert index(read) == "7"
-        assert index(world.ask("/v1/services?index=7&wait=30s")) == "7"
-
-    story(test)
+    assert (await checkout.request(operation)).error == "overloaded"
+    assert (await checkout.request("GET /v1/services")).status == 200
+    queries[0].cancel()
+    await harness.settle()
+    assert await checkout.metric("meshq_waiting_reads") == 199
+    assert (await checkout.request(operation)).status == 200
 
 
-@pytest.mark.parametrize("query", ["index=a", "index=-1", "index=" + "9" * 20, "index=1&wait=soon", "wait=5"])
-def test_what_makes_no_sense_is_refused(query: str) -> None:
-    async def test(world: World) -> None:
-        with pytest.raises(Refused) as refused:
-            world.ask(f"/v1/services?{query}")
-        assert refused.value.problem.code.value == "bad-request"
+async def test_blocking_query_returns_when_the_sidecar_has_drained(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    query = checkout.request(f"GET /v1/services?index={await index(checkout)}&wait=30s")
+    harness.faults.outage("registry")  # otherwise the drain itself would be a change
+    await harness.settle()
 
-    story(test)
+    began = harness.now
+    await checkout.terminate()
+
+    assert (await query).status == 200
+    assert harness.now - began < 0.9
+
+
+async def test_invalid_query_is_rejected(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+
+    for query in ("index=a", "index=-1", "index=" + "9" * 20, "index=1&wait=soon", "wait=5"):
+        assert (await checkout.request(f"GET /v1/services?{query}")).error == "bad-request", query

@@ -1,131 +1,127 @@
-"""When an app counts as well: thresholds, hurry, and an app that refuses a connection."""
+"""The application's health: probe intervals, thresholds, refused connections and 429."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from datetime import datetime
+from itertools import pairwise
 
 import pytest
 
-from meshq_sidecar.membership import health
-from meshq_sidecar.membership.health import FAILURES, AppHealth, Probed
-from tests.support.fakes.doubles import SECONDS, until
+from tests.support.harness import Harness, Pod
 
 
-class App:
-    """An app whose answers the test gives, one probe at a time."""
-
-    def __init__(self) -> None:
-        self.health = AppHealth(self.probe, lambda well, reason: self.changes.append((well, reason)), self.ease)
-        self.eased: list[bool] = []
-        self.gives_less = False
-        self.changes: list[tuple[bool, str]] = []
-        self._answers: asyncio.Queue[str] = asyncio.Queue()
-        self._asked: asyncio.Queue[None] = asyncio.Queue()
-
-    async def probe(self) -> Probed:
-        self._asked.put_nowait(None)
-        answer = await self._answers.get()
-        return Probed(wants_less=True) if answer == "429" else Probed(answer)
-
-    def ease(self, less: bool) -> bool:
-        self.eased.append(less)
-        return self.gives_less
-
-    async def answer(self, *reasons: str) -> None:
-        """Answer that many probes, and wait for the one after them to begin."""
-        for reason in reasons:
-            self._answers.put_nowait(reason)
-            async with asyncio.timeout(SECONDS):
-                await self._asked.get()
+async def respond_to_probes(harness: Harness, pod: Pod, *statuses: int) -> None:
+    for status in statuses:
+        pod.app.health_status, count = status, len(pod.app.probes)
+        for _ in range(50):
+            await asyncio.sleep(0.125)
+            if len(pod.app.probes) > count:
+                break
+        await harness.settle()
+        assert len(pod.app.probes) == count + 1
 
 
-def run(test: Callable[[App], Awaitable[None]], monkeypatch: pytest.MonkeyPatch, wait: float = 0.001) -> None:
-    monkeypatch.setattr(health, "FAST", wait)
-    monkeypatch.setattr(health, "SLOW", wait)
-
-    async def inside() -> None:
-        probed = App()
-        async with asyncio.TaskGroup() as group:
-            running = group.create_task(probed.health.run())
-            await probed._asked.get()
-            await test(probed)
-            running.cancel()
-
-    asyncio.run(inside())
+def intervals(pod: Pod) -> list[float]:
+    return [round(second.received_at - first.received_at, 2) for first, second in pairwise(pod.app.probes)]
 
 
-def test_an_app_is_well_after_its_first_good_probe(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(app: App) -> None:
-        assert (app.health.well, app.health.ever_well, app.health.reason) == (
-            False,
-            False,
-            "the app was not probed yet",
-        )
-        await app.answer(*["not up"] * (FAILURES + 2))
-        assert (app.health.well, app.health.reason, app.changes) == (False, "not up", [])
-        await app.answer("")
-        assert (app.health.well, app.health.ever_well, app.health.reason) == (True, True, "")
-        await app.answer("", "")
-        assert app.changes == [(True, "")]
-
-    run(test, monkeypatch)
+async def states(harness: Harness, pod: Pod) -> tuple[str, str]:
+    """Return the instance's state according to its sidecar and according to the registry."""
+    return (await pod.status())["state"], (await harness.control(f"GET /v1/instances/{pod.instance}")).json()["state"]
 
 
-def test_a_well_app_may_fail_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(app: App) -> None:
-        await app.answer("", "slow", "slow", "", "slow", "slow")
-        assert app.changes == [(True, "")]
-        await app.answer("slower")
-        assert app.changes == [(True, ""), (False, "slower")]
-        assert (app.health.well, app.health.ever_well) == (False, True)
-        await app.answer("")
-        assert app.changes[-1] == (True, "")
-        assert FAILURES == 3
+async def test_instance_is_starting_until_the_first_successful_probe(harness: Harness) -> None:
+    orders = harness.create("orders", MESHQ_APP_HEALTH="/healthz")
+    orders.app.health_status = 500
+    await orders.app.start()
+    await orders.start()
+    await harness.settle()
+    await respond_to_probes(harness, orders, 500, 500, 500, 503)
 
-    run(test, monkeypatch)
+    assert await states(harness, orders) == ("starting", "starting")
+    readiness = await orders.admin("GET /readyz")
+    assert readiness.status == 503
+    assert "503" in readiness.json()["checks"]["app"]
+    assert (await orders.metric("meshq_app_ready"), (await orders.status())["consuming"]) == (0, False)
 
-
-def test_an_app_that_refuses_is_not_asked_three_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(app: App) -> None:
-        await app.answer("")
-        app.health.refused()
-        app.health.refused()
-        assert app.changes == [(True, ""), (False, "the app refuses connections")]
-        await app.answer("still not")
-        assert app.health.reason == "still not"
-        await app.answer("")
-        assert app.changes[-1] == (True, "")
-
-    run(test, monkeypatch)
+    await respond_to_probes(harness, orders, 200, 200)
+    assert await states(harness, orders) == ("ready", "ready")
+    assert await orders.is_ready()
+    assert await orders.metric("meshq_app_ready") == 1
+    assert intervals(orders) == [0.25] * 5 + [5]
 
 
-def test_a_refusal_is_looked_into_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(app: App) -> None:
-        app._answers.put_nowait("")
-        await until(lambda: app.health.well)
-        app.health.refused()
-        async with asyncio.timeout(SECONDS):
-            await app._asked.get()  # it does not wait for the hour to pass
-        app._answers.put_nowait("")
-        await until(lambda: app.health.well)
-        assert app.changes[-1] == (True, "")
+async def test_third_consecutive_failed_probe_makes_the_instance_unhealthy(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_HEALTH="/healthz")
+    checkout = await harness.start_client("checkout")
 
-    run(test, monkeypatch, wait=3600)
+    await respond_to_probes(harness, orders, 500, 500, 200, 500, 500)
+    assert await states(harness, orders) == ("ready", "ready")
+    await respond_to_probes(harness, orders, 500)
+    assert await states(harness, orders) == ("unhealthy", "unhealthy")
+    assert not await orders.is_ready()
 
+    await checkout.send("orders")
+    checkout.call("orders")
+    await respond_to_probes(harness, orders, 500)
+    assert orders.app.requests == []
 
-def test_an_app_that_asks_for_less_is_well_and_given_less(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(app: App) -> None:
-        await app.answer("429", "429", "", "slow", "429", "slow")
-        assert app.changes == [(True, "")]
-        assert app.eased == [True, True, False, True], "no word of it while it is not well"
-
-    run(test, monkeypatch)
+    await respond_to_probes(harness, orders, 200)
+    assert await states(harness, orders) == ("ready", "ready")
+    assert len(orders.app.requests) == 2
+    assert intervals(orders) == [5, 0.25, 0.25, 5, 0.25, 0.25, 0.25, 0.25]
 
 
-def test_an_app_that_is_given_less_is_asked_more_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(app: App) -> None:
-        app.gives_less = True
-        await app.answer("429", "", "")  # it does not wait for the hour to pass
-        assert app.eased == [True, False, False]
+async def test_refused_connection_makes_the_instance_unhealthy_without_further_probes(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    orders.app.stop()
 
-    monkeypatch.setattr(health, "EASED", 0.001)
-    run(test, monkeypatch, wait=3600)
+    await checkout.send("orders")
+    await asyncio.sleep(0.1)
+    assert await states(harness, orders) == ("unhealthy", "unhealthy")
+
+    await orders.app.start()
+    await asyncio.sleep(0.25)
+    assert await states(harness, orders) == ("ready", "ready")
+    assert [request.attempt for request in orders.app.requests] == [1]
+
+
+async def test_probe_status_429_halves_the_capacity_and_successful_probes_restore_it(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_HEALTH="/healthz", MESHQ_APP_CONCURRENCY="4")
+
+    capacities = []
+    for status in (429, 429, 429, 500, 200, 200, 200, 200):
+        await respond_to_probes(harness, orders, status)
+        own = await orders.status()
+        assert own["state"] == "ready"
+        capacities.append(own["capacity"])
+
+    assert capacities == [2, 1, 1, 1, 2, 3, 4, 4]
+    assert intervals(orders) == [5, 1, 1, 1, 0.25, 1, 1, 5]
+
+
+async def test_registry_has_the_reason_and_start_time_of_an_unhealthy_state(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_HEALTH="/healthz")
+    await respond_to_probes(harness, orders, 503, 503, 503)
+    failed_at_ms = harness.now_ms
+    await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
+    await asyncio.sleep(12)
+
+    fault = (await harness.control("GET /v1/instances/orders-1")).json()["fault"]
+    assert "503" in fault["reason"]
+    assert datetime.fromisoformat(fault["since"]).timestamp() == pytest.approx(failed_at_ms / 1000, abs=0.2)
+
+
+async def test_service_panics_while_all_of_its_instances_are_unhealthy(harness: Harness) -> None:
+    first, second = [await harness.start("orders", MESHQ_APP_HEALTH="/healthz") for _ in range(2)]
+
+    panics = []
+    for pod, status in ((first, 500), (second, 500), (first, 200)):
+        pod.app.health_status = status
+        await asyncio.sleep(7)
+        await first.api("PATCH /v1/self", json={"metadata": {"step": str(len(panics))}})  # one more snapshot
+        await harness.sync()
+        panics.append(await second.metric("meshq_service_panic"))
+
+    assert panics == [0, 1, 0]
+    assert sum(record.levelname == "ERROR" for record in harness.logs) == 2, "once by each sidecar"

@@ -1,4 +1,4 @@
-"""Which address this pod is found at."""
+"""The IP address that an instance registers."""
 
 import asyncio
 import ipaddress
@@ -19,7 +19,7 @@ from meshq_sidecar.membership.registration import own_address
         ("redis+sentinel://u:p@a:26379,b,[::1]:3/name", ["a", "b", "::1"]),
     ],
 )
-def test_the_hosts_of_a_registry(url: str, hosts: list[str]) -> None:
+def test_hosts_are_parsed_from_the_registry_url(url: str, hosts: list[str]) -> None:
     assert hosts_of(url) == hosts
 
 
@@ -30,23 +30,23 @@ def towards(routes: dict[str, str], monkeypatch: pytest.MonkeyPatch, url: str = 
     return asyncio.run(own_address(url))
 
 
-def test_the_one_towards_the_registry_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_source_address_of_the_route_to_the_registry_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
     assert towards({"10.9.9.9": "10.0.0.5", "192.0.2.1": "172.17.0.2"}, monkeypatch) == "10.0.0.5"
 
 
-def test_a_registry_on_this_machine_says_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_route_is_used_when_the_registry_is_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     routes = {"127.0.0.1": "127.0.0.1", "2001:db8::1": "fd00::5"}
     assert towards(routes, monkeypatch, "redis://127.0.0.1") == "fd00::5"
 
 
-def test_loopback_only_where_there_is_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_is_used_when_there_is_no_other_address(monkeypatch: pytest.MonkeyPatch) -> None:
     assert towards({}, monkeypatch) == "127.0.0.1"
     assert towards({"10.9.9.9": "127.0.0.1", "127.0.1.1": "127.0.0.1"}, monkeypatch) == "127.0.0.1"
 
 
-def test_a_name_that_nobody_knows_is_left_out() -> None:
+def test_unresolvable_registry_host_is_ignored() -> None:
     ipaddress.ip_address(asyncio.run(own_address("redis://no-such-host.invalid:6379")))
 
 
-def test_an_endpoint() -> None:
+def test_ipv6_endpoint_has_brackets() -> None:
     assert (show_server("10.0.0.5", 80), show_server("fd00::5", 80)) == ("10.0.0.5:80", "[fd00::5]:80")

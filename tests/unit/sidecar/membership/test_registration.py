@@ -1,298 +1,229 @@
-"""An instance's place in the registry: registered, renewed, told, and taken up again after any loss."""
+"""An instance's registration: heartbeats, updates, recovery, fencing and deregistration."""
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from datetime import datetime
+from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.instances import RENEW_EVERY, Commands, Instance, Load, Pause, State
-from meshq.core.names import parse_version
-from meshq.core.reports import Report
-from meshq.messaging.sender import Usage
-from meshq_sidecar.membership.pausing import HeldPause
-from meshq_sidecar.membership.registration import AWAY_MOST, OwnCurrent, Registration
-from tests.support.fakes.registry import NOW_MS, ToldRegistry
-from tests.support.virtual_time import pass_time, run, until
+from tests.support.harness import Harness, Pod
 
-ME = Instance("orders", "i-1", parse_version("2.1.0"), (2,), State.STARTING)
-REPORT = Report(slots=16)
+MAX_RETRY_SECONDS = 6.01
 
 
-class World:
-    def __init__(self, clock: ManualClock) -> None:
-        self.registry = ToldRegistry()
-        self.said = self.registry.said
-        self.clock = clock
-        self.usage = Usage()
-        self.fences = 0
-        self.member = Registration(
-            self.registry, clock, ME, lambda: Load(3, 16), lambda: REPORT, self.usage,
-            OwnCurrent(self.registry, ME.service, ME.id, lambda: None), self._fenced,
-        )  # fmt: skip
-
-    def _fenced(self) -> None:
-        self.fences += 1
-
-    def renewals(self) -> int:
-        return self.said.count(("renew", 3))
+async def registrations(harness: Harness) -> list[dict[str, Any]]:
+    await harness.settle()
+    return list((await harness.control("GET /v1/instances?service=orders")).json())
 
 
-def story(test: Callable[[World], Awaitable[None]]) -> None:
-    clock = ManualClock()
-
-    async def inside() -> None:
-        world = World(clock)
-        async with asyncio.TaskGroup() as group:
-            keeping = group.create_task(world.member.keep())
-            await test(world)
-            keeping.cancel()
-
-    run(clock, inside())
+def writes(pod: Pod) -> list[str]:
+    """Return and forget the sidecar's registry operations other than reads."""
+    calls = [call for call in pod.registry.calls if call not in ("snapshot", "changed", "subscriptions")]
+    pod.registry.calls.clear()
+    return calls
 
 
-async def registered(world: World) -> None:
-    await until(lambda: world.renewals() == 1)
-    assert world.said == [("register", State.STARTING), ("renew", 3)]
-    world.said.clear()
+def log_levels(harness: Harness) -> list[str]:
+    return [record.levelname for record in harness.logs if record.name.endswith(".registration")]
 
 
-def test_it_registers_and_renews_every_third_of_its_lease() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        assert world.registry.registered == [replace(ME, load=Load(3, 16))]
-        assert world.registry.report is REPORT
-        assert 0 <= world.clock.mesh_ms() - NOW_MS < 100
-        assert world.member.fault == ""
-        await pass_time(RENEW_EVERY * 1.1 * 10)
-        assert 10 <= world.renewals() <= 12
-        assert world.said == [("renew", 3)] * world.renewals()
+async def test_instance_registers_its_version_addresses_and_capacity(harness: Harness) -> None:
+    orders = await harness.start("orders", "2.1.0", MESHQ_APP_CONCURRENCY="7", MESHQ_WORKLOAD="orders-blue")
 
-    story(test)
+    (instance,) = await registrations(harness)
+    assert instance.items() >= {"id": "orders-1", "version": "2.1.0", "state": "ready", "capacity": 7}.items()
+    host, _, port = instance["address"].rpartition(":")
+    assert int(port) == orders.port
+    assert instance["endpoints"] == {"http": f"{host}:{orders.app.port}", "meshq-admin": f"{host}:{orders.admin_port}"}
+    assert (await harness.registry.snapshot()).services["orders"].instances[0].workload == "orders-blue"
+    assert harness.clock.synchronised, "the sidecar takes mesh time from the registry"
 
 
-def test_what_changes_is_told_at_once() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        before = world.clock.monotonic()
-        world.member.set_state(State.STARTING)  # it is that already
-        world.member.set_state(State.READY)
-        world.member.describe({"zone": "a"})
-        world.member.set_pause(HeldPause("lunch", world.clock.monotonic() + 60))
-        await until(lambda: world.renewals() == 1)
-        assert world.said[:3] == [("state", State.READY), ("pause", "lunch", 60_000), ("describe", {"zone": "a"})]
-        world.member.set_pause(None)
-        await until(lambda: world.renewals() == 2)
-        assert world.said[4:] == [("resume",), ("renew", 3)]
-        assert world.clock.monotonic() - before < 1
-        await world.member.leave()
-        assert world.said[-1] == ("deregister", "i-1")
+async def test_idle_instance_sends_only_a_heartbeat_every_five_seconds(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    writes(orders)
+    await asyncio.sleep(55.1)
 
-    story(test)
+    assert writes(orders) in (["renew"] * count for count in (10, 11, 12))
 
 
-def test_the_time_of_a_state_begins_with_its_change() -> None:
-    async def test(world: World) -> None:
-        begun = world.member.state_since
-        await pass_time(3)
-        world.member.set_state(State.STARTING)  # it is that already
-        world.member.describe({"zone": "a"})
-        assert world.member.state_since == begun
-        world.member.set_state(State.UNHEALTHY)
-        assert world.member.state_since == world.clock.monotonic()
-        assert world.member.state_since >= begun + 3
+async def test_changes_are_sent_immediately_and_only_once(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    writes(orders)
 
-    story(test)
-
-
-def test_a_registry_that_lost_its_data_is_told_all_of_it_again_at_once() -> None:
-    async def test(world: World) -> None:
-        orders = Commands(Pause("an operator's", NOW_MS + 1), drain=True)
-        await registered(world)
-        world.member.ordered(orders)
-        world.member.describe({"zone": "a"})
-        world.member.set_state(State.READY)
-        world.member.set_pause(HeldPause("lunch", world.clock.monotonic() + 60))
-        await until(lambda: world.renewals() == 1)
-        world.said.clear()
-        await pass_time(1)
-        world.registry.known = False
-        await until(lambda: world.renewals() == 2)
-        # Paused from the first moment on; until when, is said by what is left of it.
-        left = world.said[2][2]
-        assert isinstance(left, int)
-        assert 53_000 <= left < 59_000
-        assert world.said == [("renew", 3), ("register", State.READY), ("pause", "lunch", left), ("renew", 3)]
-        again = world.registry.registered[-1]
-        assert (again.state, again.metadata, again.commands) == (State.READY, {"zone": "a"}, orders)
-        assert again.pause == Pause("lunch", None)
-
-    story(test)
+    for operation, body, expected in [
+        ("PATCH /v1/self", {"metadata": {"zone": "a"}}, ["describe", "renew"]),
+        ("PATCH /v1/self", {"metadata": {"zone": "a"}}, []),
+        ("POST /v1/self/pause", {}, ["pause", "renew"]),
+        ("POST /v1/self/pause", {}, []),
+        ("POST /v1/self/resume", {}, ["resume", "renew"]),
+        ("POST /v1/self/drain", {}, ["set_state", "renew"]),
+    ]:
+        await orders.api(operation, json=body)
+        await harness.settle()
+        assert writes(orders) == expected, operation
 
 
-def test_a_registry_that_forgets_it_again_and_again_is_not_flooded() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        renew = world.registry.renew
+async def test_instance_registers_again_with_its_whole_state_after_registry_data_loss(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
+    await orders.api("POST /v1/self/pause", json={"reason": "migration", "for": "1m"})
+    pause_end = harness.now_ms / 1000 + 60
+    await harness.settle()
+    writes(orders)
 
-        async def forgetting(*args: object) -> None:
-            await renew(*args)  # type: ignore[arg-type]
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(5.51)
 
-        world.registry.renew = forgetting  # type: ignore[method-assign, assignment]
-        await pass_time(60)
-        assert 50 <= len(world.registry.registered) <= 62
-
-    story(test)
-
-
-def test_a_registry_that_is_away_is_asked_until_it_answers_and_told_what_changed_meanwhile() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        world.registry.away = "no redis"
-        await until(lambda: world.member.fault == "no redis")
-        world.member.set_state(State.READY)
-        world.member.set_pause(HeldPause("", None))
-        await pass_time(300)
-        assert world.said == []
-        world.registry.away = ""
-        await pass_time(AWAY_MOST * 1.5 + 0.1)
-        assert world.said[:3] == [("state", State.READY), ("pause", "", None), ("renew", 3)]
-        assert world.member.fault == ""
-
-    story(test)
+    assert writes(orders) == ["renew", "register", "pause", "renew"]
+    (instance,) = await registrations(harness)
+    assert (instance["state"], instance["metadata"]) == ("paused", {"zone": "a"})
+    assert instance["pause"]["reason"] == "migration"
+    assert datetime.fromisoformat(instance["pause"]["until"]).timestamp() == pytest.approx(pause_end, abs=0.01)
 
 
-def test_one_renewal_is_on_its_way_at_a_time() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        world.registry.held = asyncio.Event()
-        for state in (State.READY, State.UNHEALTHY, State.READY):
-            world.member.set_state(state)
-            await pass_time(RENEW_EVERY * 2)
-        world.registry.held.set()
-        await pass_time(RENEW_EVERY * 2)
-        assert world.registry.most_renewing == 1
+async def test_instance_is_paused_from_the_moment_it_registers_again(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await orders.api("POST /v1/self/pause", json={"for": "1m"})
+    await harness.settle()
+    harness.faults.outage("registry", method="pause")
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(5.51)
 
-    story(test)
+    assert [instance["state"] for instance in await registrations(harness)] == ["paused"]
 
 
-def test_it_does_not_come_back_after_it_left() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        world.registry.held = asyncio.Event()
-        world.member.set_state(State.READY)
-        await until(lambda: world.registry.renewing)
-        async with asyncio.TaskGroup() as group:
-            group.create_task(world.member.leave())
-            await pass_time(1)
-            assert ("deregister", "i-1") not in world.said, "what is on its way goes before"
-            world.registry.held.set()
-        world.member.set_state(State.DRAINING)
-        await pass_time(60)
-        assert world.said[-1] == ("deregister", "i-1")
-        assert len(world.registry.registered) == 1
+async def test_registrations_are_rate_limited_and_stop_at_shutdown(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unknown_instance(*_: object) -> None: ...
 
-    story(test)
+    orders = await harness.start("orders")
+    monkeypatch.setattr(harness.registry, "renew", unknown_instance)
+    await asyncio.sleep(6)
+    writes(orders)
+    await asyncio.sleep(20)
+    assert writes(orders).count("register") == 20
 
-
-def test_what_it_sends_to_is_told_with_a_renewal() -> None:
-    async def test(world: World) -> None:
-        world.usage.note("billing.v1", world.clock.monotonic())
-        await until(lambda: ("called", "billing.v1") in world.said)
-        world.said.clear()
-        for _ in range(9):
-            await pass_time(6)
-            world.usage.note("billing.v1", world.clock.monotonic())
-        assert ("called", "billing.v1") not in world.said, "at most once a minute"
-        await pass_time(20)
-        assert world.said.count(("called", "billing.v1")) == 1
-
-    story(test)
+    await harness.until(lambda: "register" in writes(orders))
+    await orders.stop()  # while the next registration waits for its token
+    await asyncio.sleep(5)
+    assert writes(orders) == []
 
 
-def test_one_that_is_fenced_says_so_and_stops(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        world.registry.fenced = True
-        world.member.set_state(State.READY)
-        await until(lambda: world.member.fenced)
-        assert (world.fences, world.said) == (1, [])
-        assert "give each process its own MESHQ_INSTANCE" in world.member.fault
-        world.registry.fenced = False
-        world.member.set_state(State.UNHEALTHY)
-        await pass_time(60)
-        await world.member.leave()
-        assert world.said == [], "the id is another's now"
+async def test_changes_during_a_registry_outage_are_sent_when_it_ends(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    writes(orders)
 
-    story(test)
-    assert "MESHQ_INSTANCE" in caplog.text
+    with harness.faults.outage("registry"):
+        await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
+        await asyncio.sleep(0.76)
+        assert 2 <= len(writes(orders)) <= 3, "the first retry comes after 0.25 to 0.75 s"
+        await orders.api("POST /v1/self/pause")
+        await asyncio.sleep(12)
+        writes(orders)
+        await asyncio.sleep(80)
+        assert 16 <= len(writes(orders)) <= 24, "later retries come every 2 to 6 s"
+        assert await orders.is_ready()
+    await asyncio.sleep(MAX_RETRY_SECONDS)
 
-
-def test_leaving_a_registry_that_is_away_is_no_fault(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO)
-
-    async def test(world: World) -> None:
-        await registered(world)
-        world.registry.away = "no redis"
-        await world.member.leave()
-
-    story(test)
-    assert "not deregistered: no redis" in caplog.text
+    (instance,) = await registrations(harness)
+    assert (instance["state"], instance["metadata"]) == ("paused", {"zone": "a"})
+    assert log_levels(harness) == ["WARNING"]
 
 
-def test_why_it_is_not_registered_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
-        world.registry.away = "no rights to write"
-        await pass_time(300)
-        assert not world.member.was_registered
-        world.registry.away = ""
-        await pass_time(AWAY_MOST * 1.5 + 0.1)
-        assert (world.member.was_registered, world.member.fault) == (True, "")
-        world.registry.away = "no redis"
-        await pass_time(300)
-        assert world.member.was_registered
+async def test_instance_that_can_read_the_registry_but_not_register_is_not_ready(harness: Harness) -> None:
+    orders = harness.create("orders", app=False)
+    with harness.faults.outage("registry", method="register"):
+        await orders.start()
+        await asyncio.sleep(20)
+        readiness = await orders.admin("GET /readyz")
+        assert (readiness.status, readiness.json()["checks"]["registry"]) == (503, "injected registry outage")
+        assert not (await orders.status())["registered"]
+    await asyncio.sleep(MAX_RETRY_SECONDS)
 
-    story(test)
-    assert [record.getMessage() for record in caplog.records] == [
-        "not registered: no rights to write",
-        "not renewed: no redis",
-    ]
+    assert await orders.is_ready()
+    assert (await orders.status())["registered"]
+    assert log_levels(harness) == ["WARNING"]
 
 
-def test_an_answer_that_makes_no_sense_ends_no_registration(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        renew = world.registry.renew
+async def test_unexpected_heartbeat_error_is_logged_once_and_retried(harness: Harness) -> None:
+    await harness.start("orders")
+    error = ValueError("malformed response")
 
-        async def mistaken(*args: object) -> None:
-            raise ValueError("a mistake")
+    with harness.faults.raise_error("registry", "renew", error):
+        await asyncio.sleep(20)
+        assert [instance["state"] for instance in await registrations(harness)] == ["suspect"]
+    await asyncio.sleep(MAX_RETRY_SECONDS)
 
-        world.registry.renew = mistaken  # type: ignore[method-assign, assignment]
-        await pass_time(300)
-        assert "a mistake" in world.member.fault
-        world.registry.renew = renew  # type: ignore[method-assign]
-        await pass_time(AWAY_MOST * 1.5 + 0.1)
-        assert (world.member.fault, world.renewals() >= 1) == ("", True)
-
-    story(test)
-    assert caplog.text.count("Traceback") == 1
+    assert [instance["state"] for instance in await registrations(harness)] == ["ready"]
+    harness.exceptions.remove(error)
 
 
-def test_one_that_gave_up_saying_goodbye_does_not_register() -> None:
-    async def test(world: World) -> None:
-        await registered(world)
-        world.registry.known = False
-        world.member.set_state(State.READY)
-        await until(lambda: len(world.registry.registered) == 2)
-        world.registry.known = False  # once more: the next registration has to wait
-        world.member.set_state(State.UNHEALTHY)
-        await until(lambda: world.member.generation is None)
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.1):
-                await world.member.leave()
-        await pass_time(60)
-        assert len(world.registry.registered) == 2
+async def test_deregistration_waits_for_the_request_in_progress(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    writes(orders)
+    harness.faults.latency("registry", 0.2, orders)
+    await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
+    await orders.api("PATCH /v1/self", json={"metadata": {"zone": "b"}})
 
-    story(test)
+    shutdown = harness.spawn(orders.stop())
+    await asyncio.sleep(0.1)
+    assert writes(orders) == ["describe"]
+    await shutdown
+    await asyncio.sleep(10)
+
+    assert writes(orders) == ["renew", "deregister"]
+    assert await registrations(harness) == []
+
+
+@pytest.mark.parametrize("latency", [None, 60])
+async def test_shutdown_does_not_wait_for_an_unavailable_registry(harness: Harness, latency: float | None) -> None:
+    orders = await harness.start("orders")
+    if latency:
+        harness.faults.latency("registry", latency)
+    else:
+        harness.faults.outage("registry")
+
+    began = harness.now
+    await orders.stop()
+
+    assert harness.now - began < 1
+
+
+async def test_called_topics_are_reported_at_most_once_a_minute(harness: Harness) -> None:
+    (await harness.start("billing")).app.respond_with(200)
+    orders = await harness.start_client("orders")
+
+    reports = []
+    for seconds in (6, 45, 25):
+        await orders.call("billing")
+        await asyncio.sleep(seconds)
+        reports.append(writes(orders).count("called"))
+
+    assert reports == [1, 0, 1]
+    assert list(await harness.registry.callers("billing")) == [(1, "orders")]
+
+
+async def test_instance_is_fenced_when_another_process_registers_its_id(harness: Harness) -> None:
+    old = await harness.start("orders")
+    new = await harness.start("orders", MESHQ_INSTANCE=old.instance)
+    checkout = await harness.start_client("checkout")
+    await asyncio.sleep(5.51)
+
+    readiness = await old.admin("GET /readyz")
+    assert readiness.status == 503
+    assert "MESHQ_INSTANCE" in readiness.json()["checks"]["registry"]
+    own = await old.status()
+    assert (own["registered"], own["consuming"]) == (False, False)
+    for _ in range(4):
+        await checkout.send("orders")
+    await new.app.next_requests(4)
+    assert old.app.requests == []
+
+    writes(old)
+    await asyncio.sleep(10)
+    await old.terminate()
+    assert writes(old) == []
+    assert [instance["state"] for instance in await registrations(harness)] == ["ready"]
+    assert log_levels(harness) == ["ERROR"]

@@ -1,188 +1,205 @@
-"""Reading a log: what goes on to the queue, how much at once, and what becomes of it when the broker does not take it."""
+"""The reader of a replay subscription: how it copies an event log to the subscription's queue."""
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
-from meshq.core.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request
-from meshq.core.subscription_parsing import parse
-from meshq.core.topology import DELAY, delay_key
-from meshq.ports import BrokerState, Delivery, Publication, Published
-from meshq_sidecar.subscriptions import replay
-from meshq_sidecar.subscriptions.replay import WINDOW, LogReader, Replay, replay_of
-from tests.support.fakes.broker import ToldBroker
-from tests.support.fakes.doubles import settle, until
+from meshq.core import topology
+from meshq.core.message import DecodeError, Request, encode_request
+from meshq.ports import Delivery, Publication, Published
+from tests.support.harness import Harness, Pod
 
-REPLAY = replay_of(parse({"event": "a.b", "path": "/x", "mode": "replay"}, "again"), "shop.v1")
-
-UNREADABLE = (101, 102)
-"""Numbers of messages whose headers cannot be read."""
+WINDOW = 200
+"""The maximum number of events that have been read from the log, but not confirmed in the queue."""
+TOPIC = "payments.settled.v1"
+LOG = f"meshq.log.{TOPIC}"
 
 
-class Logged:
-    """`ports.Delivery`: one message of the log."""
-
-    content_type = CONTENT_TYPE
-    user_id = "payments"
-    live = True
-    priority = 8
-
-    def __init__(self, offset: int, body: bytes | None = None) -> None:
-        self.message_id = f"m{offset}"
-        request = Request(self.message_id, "POST", b"/", [], None, "payments", accepted_ms=1, event="a.b.v1")
-        self.body = encode_request(request) if body is None else body
-        self.offset = offset
-        self.acknowledged = False
-
-    def properties(self) -> dict[str, Any]:
-        if self.offset in UNREADABLE:
-            raise DecodeError("its properties cannot be read")
-        return {"headers": {"x-stream-offset": self.offset}}
-
-    def ack(self) -> None:
-        self.acknowledged = True
+async def log_events(harness: Harness, count: int, **options: Any) -> Pod:
+    payments = await harness.start_client("payments", MESHQ_LOG_EVENTS="payments.settled@1")
+    responses = [await payments.publish("payments.settled@1", body=b"%d" % n, **options) for n in range(count)]
+    assert all(response.status == 202 for response in responses)
+    return payments
 
 
-class LogBroker(ToldBroker):
-    """One that also reads out a log."""
-
-    def subscribe(self, queue: str, prefetch: int, on_delivery: Callable[[Delivery], None], *, offset: Any) -> Any:
-        assert (queue, prefetch, offset) == ("meshq.log.a.b.v1", WINDOW, "first")
-        self.deliver: Callable[[Any], None] = on_delivery
-        self.cancelled = 0
-        return self
-
-    def cancel(self) -> None:
-        self.cancelled += 1
+async def log_raw(harness: Harness, body: bytes, user: str) -> None:
+    await harness.publish_raw(Publication(topology.EVENTS, topology.event_key(TOPIC), body, "raw", "event"), user)
 
 
-def reading(broker: LogBroker, of: Replay = REPLAY) -> LogReader:
-    return LogReader(broker, SystemClock(), of, "first", 2, asyncio.Event())  # type: ignore[arg-type]
+def event(caller: str, **fields: Any) -> bytes:
+    headers = [(b"Host", b"mesh")]
+    return encode_request(Request("raw", "POST", b"/", headers, b"raw", caller, accepted_ms=1, event=TOPIC, **fields))
 
 
-def run(story: Callable[[LogBroker], Any]) -> None:
-    asyncio.run(story(LogBroker()))
+async def subscribe(shop: Pod, source: dict[str, Any] | None = None) -> None:
+    body = {"path": "/replay", "mode": "replay", **(source or {"event": "payments.settled@1", "from": "first"})}
+    response = await shop.api("PUT /v1/subscriptions/history", json=body)
+    assert response.status == 201, response
+    await asyncio.sleep(0.01)
 
 
-def test_what_is_published_says_who_sent_it() -> None:
-    async def story(broker: LogBroker) -> None:
-        reading(broker)
-        broker.deliver(Logged(7))
-        ((publication, _),) = broker.asked
-        key = delay_key(0, "meshq.shop.v1.on.again")
-        assert publication._replace(body=b"") == Publication(DELAY, key, b"", "m7", "event", "", None, 8)
-        (request,) = decode(publication.body)
-        assert isinstance(request, Request)
-        assert (request.proved_caller, request.event, request.accepted_ms) == ("payments", "a.b.v1", 1)
-        assert request.replay_ms == 2
-
-    run(story)
+def copies(shop: Pod) -> list[Publication]:
+    return [publication for publication in shop.broker.published if publication.exchange == topology.DELAY]
 
 
-def test_in_a_stream_of_others_nothing_is_a_record_of_the_mesh() -> None:
-    async def story(broker: LogBroker) -> None:
-        reading(broker, REPLAY._replace(event_topic=""))
-        logged = Logged(7)
-        broker.deliver(logged)
-        (request,) = decode(broker.asked[0][0].body)
-        assert isinstance(request, Request)
-        assert (request.caller, request.event, request.body) == ("", "", logged.body)
+async def test_replayed_event_keeps_its_id_priority_and_authenticated_publisher(harness: Harness) -> None:
+    payments = await log_events(harness, 1, headers={"Meshq-Priority": "high"})
+    shop = await harness.start("shop")
+    await subscribe(shop)
 
-    run(story)
-
-
-def test_what_cannot_be_read_goes_on_as_it_is() -> None:
-    async def story(broker: LogBroker) -> None:
-        reading(broker)
-        broker.deliver(Logged(0, b"rubbish"))
-        assert broker.asked[0][0].body == b"rubbish"
-
-    run(story)
+    request = await shop.app.next_request()
+    (original,), (copy,) = payments.broker.published, copies(shop)
+    assert (request.target, request.body, request.id) == ("/replay", b"0", original.message_id)
+    assert (request.headers["Meshq-Caller"], request.headers["Meshq-Topic"]) == ("payments", TOPIC)
+    assert copy.priority == original.priority is not None
 
 
-def test_one_whose_headers_cannot_be_read_is_copied_in_its_place() -> None:
-    async def story(broker: LogBroker) -> None:
-        here = reading(broker)
-        for offset in (100, *UNREADABLE, 103):
-            broker.deliver(Logged(offset))
-        assert [publication.message_id for publication, _ in broker.asked] == ["m100", "m101", "m102", "m103"]
-        for _ in range(3):
-            broker.say(Published.CONFIRMED)
-        assert here.confirmed == 102
+@pytest.mark.parametrize("fields", [{}, {"proved_caller": "payments"}])
+async def test_replay_does_not_authenticate_a_forged_publisher(harness: Harness, fields: dict[str, str]) -> None:
+    await log_events(harness, 0)
+    await log_raw(harness, event("payments", **fields), "mallory")
+    shop = await harness.start("shop")
+    await subscribe(shop)
 
-    run(story)
+    headers = (await shop.app.next_request()).headers
+    assert (headers.get("Meshq-Caller"), headers["Meshq-Caller-Claimed"]) == (None, "payments")
 
 
-def test_only_what_is_confirmed_from_the_front_can_be_acknowledged() -> None:
-    async def story(broker: LogBroker) -> None:
-        here = reading(broker)
-        logged = [Logged(n) for n in range(3)]
-        for each in logged:
-            broker.deliver(each)
-        broker.asked.pop(1)[1](Published.CONFIRMED)
-        assert here.confirmed is None
-        broker.say(Published.CONFIRMED)
-        assert here.confirmed == 1
-        here.acknowledge(1)
-        assert [each.acknowledged for each in logged] == [True, True, False]
-        assert here.confirmed is None
+async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
+    client = await harness.broker_client()
+    (log,) = topology.log(TOPIC).queues
+    await client.declare(topology.Topology(queues=(replace(log, name="audit"),)))
+    await harness.publish_raw(Publication("", "audit", event("payments"), "raw", "event"), "payments")
+    shop = await harness.start("shop")
+    await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
 
-    run(story)
+    assert (await shop.app.next_request()).body == event("payments")
 
 
-def test_a_broker_that_confirms_at_once_is_given_all_of_it() -> None:
-    async def story(broker: LogBroker) -> None:
-        here = reading(broker)
-        broker.at_once = Published.CONFIRMED
-        for n in range(5000):
-            broker.deliver(Logged(n))
-        assert here.confirmed == 4999
+async def test_undecodable_event_is_dead_lettered_and_the_replay_continues(harness: Harness) -> None:
+    payments = await log_events(harness, 0)
+    await log_raw(harness, b"garbage", "payments")
+    await payments.publish("payments.settled@1", body=b"valid")
+    shop = await harness.start("shop")
+    await subscribe(shop)
 
-    run(story)
-
-
-def test_a_broker_that_is_slow_gets_less_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replay, "AGAIN", 0.0)
-
-    async def story(broker: LogBroker) -> None:
-        here = reading(broker)
-        for n in range(WINDOW):
-            broker.deliver(Logged(n))
-        assert len(broker.asked) == WINDOW
-        for _ in range(WINDOW):
-            broker.say(Published.UNKNOWN)
-        assert broker.asked == [], "it is left alone for a moment"
-        await until(lambda: broker.asked)
-        assert len(broker.asked) == 1
-        seen = set()
-        most = 0
-        while broker.asked:
-            most = max(most, len(broker.asked))
-            seen.add(broker.asked[0][0].message_id)
-            broker.say(Published.CONFIRMED)
-        assert seen == {f"m{n}" for n in range(WINDOW)}, "none is left out"
-        assert 50 < most < WINDOW
-        assert here.confirmed == WINDOW - 1
-
-    run(story)
+    assert (await shop.app.next_request()).body == b"valid"
+    assert copies(shop)[0].body == b"garbage"
+    assert len(await harness.dead_letters("shop.v1")) == 1
 
 
-def test_after_its_end_nothing_is_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replay, "AGAIN", 0.0)
+async def take_over(harness: Harness, shop: Pod) -> list[str]:
+    """Kill the copying instance, and return the ids of the events that its successor copies."""
+    await shop.kill()
+    successor = await harness.start("shop")
+    await subscribe(successor)
+    await asyncio.sleep(21)  # the lease expires
+    return [copy.message_id for copy in copies(successor)]
 
-    async def story(broker: LogBroker) -> None:
-        here = reading(broker)
-        broker.deliver(Logged(0))
-        broker.say(Published.AWAY)
-        here.end()
-        here.end()
-        await settle()
-        assert (broker.asked, broker.cancelled) == ([], 1)
-        broker.state = BrokerState(True, True, "")
-        broker.deliver(Logged(1))
-        assert broker.asked == []
 
-    run(story)
+async def test_position_advances_only_over_consecutive_confirmed_copies(harness: Harness) -> None:
+    payments = await log_events(harness, 4)
+    shop = await harness.start("shop")
+    confirms = harness.faults.hold_confirms(shop, exchange=topology.DELAY).on_end
+    await subscribe(shop)
+
+    for position in (3, 1, 0):
+        confirms[position]()
+    await harness.settle()
+
+    assert await take_over(harness, shop) == [each.message_id for each in payments.broker.published[2:]]
+
+
+async def test_event_with_unreadable_headers_is_copied_at_its_position(harness: Harness) -> None:
+    class Unreadable:
+        def __init__(self, delivery: Delivery) -> None:
+            self._delivery = delivery
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._delivery, name)
+
+        def properties(self) -> None:
+            raise DecodeError("malformed header table")
+
+    def subscribe_unreadable(queue: str, prefetch: int, deliver: Callable[[Any], None], **options: Any) -> Any:
+        return original(queue, prefetch, (lambda it: deliver(Unreadable(it))) if queue == LOG else deliver, **options)
+
+    payments = await log_events(harness, 3)
+    shop = await harness.start("shop")
+    original, shop.broker.subscribe = shop.broker.subscribe, subscribe_unreadable  # type: ignore[attr-defined]
+    await subscribe(shop, {"event": "payments.settled@1", "from": 1})
+    assert [request.body for request in await shop.app.next_requests(2)] == [b"1", b"2"]
+
+    await shop.kill()
+    await payments.publish("payments.settled@1")
+    successor = await harness.start("shop")
+    await subscribe(successor, {"event": "payments.settled@1", "from": 1})
+    await asyncio.sleep(21)
+    assert [copy.message_id for copy in copies(successor)] == [payments.broker.published[-1].message_id]
+
+
+async def test_reader_sends_one_window_and_restarts_slowly_after_failures(harness: Harness) -> None:
+    await log_events(harness, 0)
+    for _ in range(WINDOW + 10):
+        await log_raw(harness, event("payments"), "payments")
+    shop = await harness.start("shop")
+    await shop.api("POST /v1/self/pause")
+    pending: list[Callable[[Published], None]] = []
+    shop.broker.publish = lambda publication, done: pending.append(done)  # type: ignore[method-assign]
+    await subscribe(shop)
+    assert len(pending) == WINDOW
+
+    for _ in range(WINDOW):
+        pending.pop(0)(Published.UNKNOWN)
+    await asyncio.sleep(0.99)
+    assert pending == []
+    await asyncio.sleep(0.02)
+
+    unconfirmed = []
+    while pending:
+        unconfirmed.append(len(pending))
+        pending.pop(0)(Published.CONFIRMED)
+        await harness.settle()
+    assert unconfirmed[:4] == [1, 2, 3, 4]
+    assert len(unconfirmed) == WINDOW + 10
+
+
+@pytest.mark.parametrize(
+    ("outcome", "delay"), [(Published.FULL, 0.05), (Published.REFUSED, 1), (Published.UNROUTABLE, 1)]
+)
+async def test_failed_copy_is_retried_after_a_delay(harness: Harness, outcome: Published, delay: float) -> None:
+    await log_events(harness, 1)
+    shop = await harness.start("shop")
+    harness.faults.fail_publishes(outcome, shop, exchange=topology.DELAY, times=1)
+    began = harness.now
+    await subscribe(shop)
+
+    assert (await shop.app.next_request()).received_at - began == pytest.approx(delay, abs=0.01)
+
+
+async def test_event_that_is_too_large_to_copy_is_skipped(harness: Harness) -> None:
+    await log_events(harness, 2)
+    shop = await harness.start("shop")
+    harness.faults.fail_publishes(Published.TOO_LARGE, shop, exchange=topology.DELAY, times=1)
+    await subscribe(shop)
+    await asyncio.sleep(2)
+
+    assert [request.body for request in shop.app.requests] == [b"1"]
+    assert await take_over(harness, shop) == []
+
+
+async def test_nothing_is_copied_after_the_subscription_is_deleted(harness: Harness) -> None:
+    payments = await log_events(harness, 1)
+    shop = await harness.start("shop")
+    harness.faults.fail_publishes(Published.AWAY, shop, exchange=topology.DELAY, times=1)
+    await subscribe(shop)
+
+    assert (await shop.api("DELETE /v1/subscriptions/history")).status == 204
+    await payments.publish("payments.settled@1")
+    await asyncio.sleep(2)
+
+    assert copies(shop) == []
+    assert (await (await harness.broker_client()).stats([LOG]))[0].consumers == 0

@@ -1,0 +1,310 @@
+"""The sidecar's registry snapshot: updates, outages, registry data loss and the copy on disk."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from meshq.core.picture_format import decode_picture
+from meshq.core.policy import Policy
+from meshq.ports import NotAllowed
+from tests.support.harness import Harness, Pod
+
+MAX_RETRY_SECONDS = 6.01
+RECOVERY_SECONDS = 15
+"""The time that instances get to register again after registry data loss."""
+
+
+async def services(pod: Pod) -> tuple[set[str], bool]:
+    """Return the services in the sidecar's snapshot, and whether it is stale."""
+    response = await pod.request("GET /v1/services")
+    return {service["name"] for service in response.json()}, response.headers["Meshq-Stale"] == "true"
+
+
+async def deny_all_callers(harness: Harness, service: str) -> None:
+    """Bypasses the control plane, which would restore lost route policies itself."""
+    await harness.registry.put_policy(service, Policy(service, allow=frozenset()))
+    await harness.sync()
+
+
+def on_disk(folder: Path) -> dict[str, str]:
+    """Return settings with which the snapshot is saved. That of an `embedded:` registry is not."""
+    return {"MESHQ_SPOOL_DIR": str(folder), "MESHQ_REGISTRY_URL": "redis://127.0.0.1"}
+
+
+def read_saved(folder: Path) -> bytes:
+    (file,) = folder.glob("picture-*")
+    return file.read_bytes()
+
+
+def saved_revision(folder: Path) -> int:
+    return decode_picture(read_saved(folder)).picture.revision
+
+
+async def restart_orders(harness: Harness, folder: Path) -> Pod:
+    orders = harness.create("orders", **on_disk(folder))
+    orders.app.respond_with(200)
+    await orders.app.start()
+    await orders.start()
+    await harness.settle()
+    return orders
+
+
+async def test_sidecar_without_a_snapshot_is_not_ready_until_the_registry_responds(
+    harness: Harness, tmp_path: Path
+) -> None:
+    with harness.faults.outage("registry"):
+        began = harness.now
+        orders = await restart_orders(harness, tmp_path)
+        assert harness.now - began < 0.1, "a failed read ends the wait for the first snapshot"
+        await asyncio.sleep(10)
+        readiness = await orders.admin("GET /readyz")
+        assert (readiness.status, readiness.json()["checks"]["registry"]) == (503, "injected registry outage")
+        assert (await orders.status())["picture"] is None
+    await asyncio.sleep(MAX_RETRY_SECONDS)
+
+    assert await orders.is_ready()
+    assert await services(orders) == ({"orders"}, False)
+
+
+async def test_first_message_waits_for_the_route_policy_in_the_first_snapshot(harness: Harness) -> None:
+    await (await harness.start("orders")).terminate()
+    checkout = await harness.start_client("checkout")
+    await checkout.send("orders")
+    await deny_all_callers(harness, "orders")
+    orders = harness.create("orders")
+    await orders.app.start()
+
+    with harness.faults.latency("registry", 2.9, orders):
+        await orders.start()
+    await asyncio.sleep(5)
+
+    assert orders.app.requests == []
+    assert await harness.depth("meshq.orders.v1.work") == (0, 0)
+
+
+async def test_startup_waits_at_most_three_seconds_for_the_first_snapshot(harness: Harness) -> None:
+    harness.faults.latency("registry", 60)
+    began = harness.now
+    await harness.create("orders").start()
+
+    assert harness.now - began == pytest.approx(3, abs=0.1)
+
+
+async def test_snapshot_follows_changes_immediately_but_at_most_four_times_a_second(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    await asyncio.sleep(1)
+    checkout.registry.calls.clear()
+
+    is_current = []
+    for _ in range(100):
+        await harness.registry.put_policy("orders", Policy("orders"))
+        await asyncio.sleep(0.021)
+        is_current.append(checkout.revision == (await harness.registry.snapshot()).revision)
+
+    assert is_current[:3] == [True, True, False]
+    assert checkout.registry.calls.count("snapshot") == 2 + 8
+    await asyncio.sleep(0.25)
+    assert checkout.revision == (await harness.registry.snapshot()).revision
+
+
+async def test_unchanged_snapshot_is_confirmed_every_five_seconds_and_read_every_minute(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    checkout.registry.calls.clear()
+
+    await asyncio.sleep(47)
+    assert checkout.registry.calls.count("snapshot") == 0
+    assert (await checkout.status())["picture"]["age"] == pytest.approx(2, abs=0.3)
+    await asyncio.sleep(26)
+    assert checkout.registry.calls.count("snapshot") == 1
+
+
+async def test_stale_snapshot_is_used_during_a_registry_outage(harness: Harness) -> None:
+    (await harness.start("orders")).app.respond_with(200)
+    batch = await harness.start_client("batch")
+    checkout = await harness.start_client("checkout")
+    assert await checkout.metric("meshq_registry_stale") == 0
+
+    with harness.faults.outage("registry", checkout):
+        await batch.terminate()
+        await asyncio.sleep(20)
+        checkout.registry.calls.clear()
+        await asyncio.sleep(40)
+        assert 7 <= checkout.registry.calls.count("snapshot") <= 14, "it retries every 2 to 6 s"
+        assert await services(checkout) == ({"orders", "batch", "checkout"}, True)
+        assert (await checkout.status())["picture"]["age"] == pytest.approx(60, abs=1)
+        assert await checkout.metric("meshq_registry_stale") == 1
+        assert await checkout.is_ready()
+        assert (await checkout.call("orders")).status == 200
+    await asyncio.sleep(MAX_RETRY_SECONDS)
+
+    assert await services(checkout) == ({"orders", "checkout"}, False)
+    assert await checkout.metric("meshq_registry_stale") == 0
+
+
+async def test_unexpected_snapshot_error_is_logged_once_and_retried(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    error = ValueError("malformed response")
+
+    with (
+        harness.faults.raise_error("registry", "changed", error),
+        harness.faults.raise_error("registry", "snapshot", error),
+    ):
+        await asyncio.sleep(20)
+        assert await services(checkout) == ({"checkout"}, True)
+    await asyncio.sleep(MAX_RETRY_SECONDS)
+
+    assert await services(checkout) == ({"checkout"}, False)
+    harness.exceptions.remove(error)
+
+
+async def test_failing_snapshot_listener_does_not_affect_the_others(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise KeyError("bug")
+
+    monkeypatch.setattr("meshq_sidecar.membership.registration.OwnCurrent.see", fail)
+    checkout = await harness.start_client("checkout")
+
+    assert await services(checkout) == ({"checkout"}, False)
+    await checkout.stop()
+    assert {type(error) for error in harness.exceptions} == {KeyError}
+    harness.exceptions.clear()
+
+
+@pytest.mark.parametrize("same_epoch", [False, True])
+async def test_instances_stay_in_the_snapshot_for_15_seconds_after_registry_data_loss(
+    harness: Harness, same_epoch: bool
+) -> None:
+    lost = [await harness.start("orders"), await harness.start_client("batch")]
+    checkout = await harness.start_client("checkout")
+    for pod in lost:
+        await pod.kill()
+    await asyncio.sleep(1)
+
+    harness.faults.lose_registry_data(same_epoch=same_epoch)
+    for _ in range(2):
+        await asyncio.sleep(RECOVERY_SECONDS / 2 - 0.1)
+        await harness.registry.put_policy("other", None)  # further changes do not extend the time
+        assert await services(checkout) == ({"orders", "batch", "checkout"}, True)
+    await asyncio.sleep(0.5)
+
+    # A version has a queue, so it remains callable without instances.
+    assert await services(checkout) == ({"orders", "checkout"}, False)
+    assert (await checkout.request("GET /v1/services/orders")).json()["instances"] == []
+
+
+async def test_lost_service_stays_known_until_it_is_registered_again_and_retired(harness: Harness) -> None:
+    await (await harness.start("orders")).terminate()
+    checkout = await harness.start_client("checkout")
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(100)
+    assert await services(checkout) == ({"orders", "checkout"}, False)
+
+    await (await harness.start("orders")).terminate()
+    await harness.registry.retire("orders", 1)
+    await harness.sync()
+
+    assert await services(checkout) == ({"checkout"}, False)
+
+
+async def test_route_policies_survive_registry_data_loss_and_each_service_restores_its_own(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    for service in ("orders", "billing"):
+        await deny_all_callers(harness, service)
+
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(RECOVERY_SECONDS + 5)
+
+    assert list((await harness.registry.snapshot()).policies) == ["orders"]
+    assert (orders.registry.calls.count("put_back"), checkout.registry.calls.count("put_back")) == (1, 0)
+    assert (await checkout.call("orders")).error == "denied"
+
+
+async def test_lost_route_policy_applies_and_is_saved_when_the_sidecar_may_not_restore_it(
+    harness: Harness, tmp_path: Path
+) -> None:
+    orders = await harness.start("orders", **on_disk(tmp_path))
+    await deny_all_callers(harness, "orders")
+
+    harness.faults.raise_error("registry", "put_back", NotAllowed("NOPERM"))
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(RECOVERY_SECONDS + 5)
+    checkout = await harness.start_client("checkout")
+
+    assert (await checkout.call("orders")).error == "denied"
+    assert await services(orders) == ({"orders", "checkout"}, False)
+    assert sum("meshq route set" in record.getMessage() for record in harness.logs) == 1
+    await orders.terminate()
+    await restart_orders(harness, tmp_path)
+    assert (await checkout.call("orders")).error == "denied"
+
+
+@pytest.mark.parametrize(("same_epoch", "status"), [(True, 403), (False, 200)])
+async def test_saved_route_policy_applies_after_a_registry_rollback_but_not_to_a_new_registry(
+    harness: Harness, tmp_path: Path, same_epoch: bool, status: int
+) -> None:
+    orders = await harness.start("orders", **on_disk(tmp_path))
+    await deny_all_callers(harness, "orders")
+    await orders.terminate()
+    harness.faults.lose_registry_data(same_epoch=same_epoch)
+
+    await restart_orders(harness, tmp_path)
+    checkout = await harness.start_client("checkout")
+
+    assert (await checkout.call("orders")).status == status
+
+
+async def test_snapshot_is_saved_at_most_every_five_seconds_and_at_shutdown(harness: Harness, tmp_path: Path) -> None:
+    checkout = await harness.start_client("checkout", **on_disk(tmp_path))
+    await asyncio.sleep(11)
+
+    await deny_all_callers(harness, "a")
+    first = checkout.revision
+    assert saved_revision(tmp_path) == first
+    await deny_all_callers(harness, "b")
+    await asyncio.sleep(4.9)
+    assert saved_revision(tmp_path) == first
+    await asyncio.sleep(0.2)
+    assert saved_revision(tmp_path) == checkout.revision > first
+
+    await deny_all_callers(harness, "c")
+    last = checkout.revision
+    await checkout.kill()
+    assert saved_revision(tmp_path) == last
+
+
+async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
+    harness: Harness, tmp_path: Path
+) -> None:
+    batch = await harness.start_client("batch")
+    await (await harness.start("orders", **on_disk(tmp_path))).terminate()
+    await batch.terminate()
+    saved = read_saved(tmp_path)
+    await asyncio.sleep(40)
+
+    with harness.faults.outage("registry"):
+        orders = await restart_orders(harness, tmp_path)
+        own = await orders.status()
+        assert own["picture"].items() >= {"fromDisk": True, "stale": True, "age": pytest.approx(40, abs=1)}.items()
+        assert (await orders.is_ready(), own["registered"]) == (True, False)
+        assert await services(orders) == ({"orders", "batch"}, True)
+        assert (await orders.call("orders")).status == 200
+        await asyncio.sleep(10)
+        assert read_saved(tmp_path) == saved, "a stale snapshot is not saved with a new time"
+    await asyncio.sleep(MAX_RETRY_SECONDS)
+
+    assert await services(orders) == ({"orders"}, False)
+    assert not (await orders.status())["picture"]["fromDisk"]
+
+
+async def test_available_registry_takes_precedence_over_the_saved_snapshot(harness: Harness, tmp_path: Path) -> None:
+    batch = await harness.start_client("batch")
+    await (await harness.start("orders", **on_disk(tmp_path))).terminate()
+    await batch.terminate()
+
+    orders = await restart_orders(harness, tmp_path)
+
+    assert await services(orders) == ({"orders"}, False)
