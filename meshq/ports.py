@@ -135,8 +135,8 @@ class QueueStats(NamedTuple):
     """Messages a second, as is `out_rate`."""
     out_rate: float | None = None
     done: float | None = None
-    """Messages that left the queue for good: a counter, which may reset. RabbitMQ counts only messages that a consumer
-    took, not those that expired or became dead letters."""
+    """Messages that left the queue for good: a counter, which may reset. Only messages that a consumer took count,
+    not those that expired or that the broker dead-lettered."""
     single: bool | None = None
     """Only one consumer at a time gets messages."""
 

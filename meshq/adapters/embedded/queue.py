@@ -41,7 +41,8 @@ class EmbeddedQueue(QueueOrLog):
         self._out: dict[int, QueuedMessage] = {}
         self._holders: deque[Holder] = deque()
         self._left = 0
-        """The number of messages acknowledged or dead-lettered in this process."""
+        """The number of messages settled by consumers in this process. As in RabbitMQ, expired messages do not count:
+        the autoscaler adds the expired calls that callers report."""
 
     def put(self, entry: QueuedMessage, now: float) -> None:
         self._arrivals.count(now)
@@ -166,7 +167,6 @@ class EmbeddedQueue(QueueOrLog):
         self._wake()
 
     def _drop(self, entry: QueuedMessage, reason: str) -> None:
-        self._left += 1
         self._hooks.dead(entry, reason)
 
     def _arm(self) -> None:

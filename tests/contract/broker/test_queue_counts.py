@@ -35,8 +35,6 @@ CONFIRMED = Published.CONFIRMED
 
 
 class CountingBackend(BrokerBackend):
-    counts_expired = False
-    """`done` has also what nobody took."""
     forgets = False
     """`done` may begin anew when a consumer is gone, and is not known before there was one."""
 
@@ -65,8 +63,6 @@ class CountingBackend(BrokerBackend):
 
 
 class EmbeddedCounting(EmbeddedBackend, CountingBackend):
-    counts_expired = True
-
     async def listed(self) -> list[QueueStats]:
         hub = self._hub
         assert isinstance(hub, EmbeddedHub)
@@ -161,12 +157,12 @@ async def test_what_comes_back_has_not_left(backend: CountingBackend) -> None:
     )
 
 
-async def test_what_expires_is_counted_only_where_the_broker_tells(backend: CountingBackend) -> None:
+async def test_expired_messages_do_not_count_as_done(backend: CountingBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(NAME))
     await backend.listed()
     await fill(client, 4, expiration_ms=1)
-    await backend.until(QueueStats(NAME, 0, 0, 0, done=4.0 if backend.counts_expired else 0.0))
+    await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
 
 
 async def test_whether_only_one_consumer_gets_messages(backend: CountingBackend) -> None:
