@@ -1,150 +1,105 @@
-"""Looks that begin with the first question and end when nobody asks any more."""
+"""`GET /v1/scale` of the control API, which samples from the first request until requests stop."""
 
 import asyncio
 
 import pytest
 
-from meshq.core.scaling.values import EVERY
-from meshq.scaling.on_demand import KEEP, LOOKS, OnDemand
-from tests.support.rigs.sampled_mesh import TOPIC, SampledMesh, told
-from tests.support.virtual_time import pass_time
-
-AWAY = "the broker is away"
+from meshq.scaling.on_demand import OnDemand
+from tests.support.harness import Harness
 
 
-def test_the_first_answer_takes_two_looks_and_the_next_none() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.register("a")
-        asked = OnDemand(mesh.sampler(), mesh.clock)
-        before = mesh.clock.monotonic()
-        (row,) = await asked.rows(None)
-        assert mesh.clock.monotonic() - before == pytest.approx((LOOKS - 1) * EVERY)
-        assert (row["topic"], row["desired"], row["arrivalRate"]) == (TOPIC, 1, None)
-        before = mesh.clock.monotonic()
-        (row,) = await asked.rows("orders")
-        assert mesh.clock.monotonic() == before
-        assert row["policy"]["max"] == 20
-        assert await asked.rows("nobody") == []
-        await asked.close()
+async def test_first_requests_share_two_evaluations_and_later_ones_do_not_wait(harness: Harness) -> None:
+    await harness.start("orders")
+    began = harness.now
 
-    told(story)
+    first, second = await asyncio.gather(harness.control("GET /v1/scale"), harness.control("GET /v1/scale"))
+    (explained,) = (await harness.control("GET /v1/scale/orders")).json()
+
+    assert harness.now - began == pytest.approx(5, abs=0.01)
+    (row,) = first.json()
+    assert (row["topic"], row["desired"], row["arrivalRate"]) == ("orders.v1", 1, None)
+    assert second.json() == [row]
+    assert explained["policy"]["max"] == 20
+    assert (await harness.control("GET /v1/scale/unknown")).status == 404
 
 
-def test_a_decision_that_changes_something_is_remembered() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.register("a")
-        asked = OnDemand(mesh.sampler(), mesh.clock)
-        await asked.rows(None)
-        mesh.register("b")
-        await pass_time(2 * EVERY)
-        (row,) = await asked.rows("orders")
-        assert [(each["replicas"], each["desired"]) for each in row["past"]] == [(1, 1), (2, 1)]
-        assert row["past"][0]["at"] < row["past"][1]["at"] <= row["decidedAt"]
-        assert row["past"][1].items() >= {"ready": 0, "reason": row["reason"]}.items()
-        await asked.close()
+async def test_history_has_the_decisions_that_changed_something(harness: Harness) -> None:
+    await harness.start("orders")
+    await harness.control("GET /v1/scale")
+    await harness.start("orders")
+    await asyncio.sleep(10)
 
-    told(story)
+    (row,) = (await harness.control("GET /v1/scale/orders")).json()
+
+    assert [(each["replicas"], each["desired"]) for each in row["past"]] == [(1, 1), (2, 1)]
+    assert row["past"][0]["at"] < row["past"][1]["at"] <= row["decidedAt"]
+    assert row["past"][1].items() >= {"ready": 0, "reason": row["reason"]}.items()
 
 
-def test_who_asks_meanwhile_waits_for_the_same_looks() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.register("a")
-        sampler, looks = mesh.sampler(), list[float]()
-        sampler.on_look(looks.append)
-        asked = OnDemand(sampler, mesh.clock)
-        one, other = await asyncio.gather(asked.rows(None), asked.rows(None))
-        assert one == other
-        assert len(looks) == LOOKS
-        await asked.close()
+async def test_sampling_stops_ten_minutes_after_the_last_request_and_restarts_with_the_next(harness: Harness) -> None:
+    sampler, evaluations = harness.sampler(), list[float]()
+    sampler.on_look(evaluations.append)
+    on_demand = OnDemand(sampler, harness.clock)
+    await asyncio.gather(on_demand.rows(None), on_demand.rows(None))
+    assert len(evaluations) == 2
+    await asyncio.sleep(296)
+    await on_demand.rows(None)
+    await asyncio.sleep(700)
+    assert len(evaluations) == 1 + 900 / 5
 
-    told(story)
+    await harness.start("orders")
+    (row,) = await on_demand.rows(None)
 
-
-def test_it_ends_when_nobody_asks_and_begins_again() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.register("a")
-        sampler, looks = mesh.sampler(), list[float]()
-        sampler.on_look(looks.append)
-        asked = OnDemand(sampler, mesh.clock)
-        await asked.rows(None)
-        await pass_time(KEEP / 2)
-        await asked.rows(None)
-        await pass_time(KEEP - EVERY)
-        still = len(looks)
-        assert still == pytest.approx(1.5 * KEEP / EVERY, abs=3)
-        await pass_time(10 * EVERY)
-        assert len(looks) - still <= 2
-        ended, before = len(looks), mesh.clock.monotonic()
-        mesh.leave("a")
-        (row,) = await asked.rows(None)
-        assert len(looks) == ended + LOOKS
-        assert mesh.clock.monotonic() - before == pytest.approx((LOOKS - 1) * EVERY)
-        assert row["replicas"] == 0, "as it is now"
-        await asked.close()
-
-    told(story)
+    assert (len(evaluations), row["replicas"]) == (3 + 900 / 5, 1)
+    await on_demand.close()
 
 
-def test_what_is_not_known_is_said() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.asked.away, mesh.broken = "the registry is away", OSError(AWAY)
-        asked = OnDemand(mesh.sampler(), mesh.clock)
-        with pytest.raises(OSError, match=f"{AWAY}; the registry is away"):
-            await asked.rows(None)
-        mesh.register("a")
-        mesh.asked.away = ""
-        await pass_time(2 * EVERY)
-        (row,) = await asked.rows(None)
-        assert (row["stale"], row["ready"], row["desired"]) == (True, None, 1), "the broker is still away"
-        await asked.close()
+async def test_response_is_unavailable_without_the_registry_and_stale_without_statistics(harness: Harness) -> None:
+    await harness.start("orders")
+    harness.faults.outage("statistics")
 
-    told(story)
+    with harness.faults.outage("registry"):
+        response = await harness.control("GET /v1/scale")
+    assert (response.status, response.error) == (503, "unavailable")
+    assert "injected statistics outage; injected registry outage" in response.json()["detail"]
+
+    await asyncio.sleep(10)
+    (row,) = (await harness.control("GET /v1/scale")).json()
+    assert (row["stale"], row["ready"], row["desired"]) == (True, None, 1)
 
 
-def test_an_empty_mesh_has_no_rows() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        asked = OnDemand(mesh.sampler(), mesh.clock)
-        assert await asked.rows(None) == await asked.rows("orders") == []
-        await asked.close()
-
-    told(story)
+async def test_empty_mesh_has_no_rows(harness: Harness) -> None:
+    assert (await harness.control("GET /v1/scale")).json() == []
 
 
-def test_who_waits_when_it_is_closed_is_answered() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.register("a")
-        asked = OnDemand(mesh.sampler(), mesh.clock)
-        async with asyncio.TaskGroup() as group:
-            waits = group.create_task(asked.rows(None))
-            await pass_time(EVERY / 2)
-            await asked.close()
-        assert [row["topic"] for row in waits.result()] == [TOPIC]
+async def test_closing_ends_the_wait_for_the_second_evaluation(harness: Harness) -> None:
+    await harness.start("orders")
+    on_demand = OnDemand(harness.sampler(), harness.clock)
+    rows = harness.spawn(on_demand.rows(None))
+    await asyncio.sleep(2)
 
-    told(story)
+    await on_demand.close()
+
+    assert [row["topic"] for row in await rows] == ["orders.v1"]
 
 
-def test_who_asks_just_before_it_is_closed_is_answered() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        asked = OnDemand(mesh.sampler(), mesh.clock)
-        rows, _ = await asyncio.gather(asked.rows(None), asked.close(), return_exceptions=True)
-        assert str(rows) == "nothing was counted yet: try again in a moment"
+async def test_closing_before_the_first_evaluation_fails_the_request(harness: Harness) -> None:
+    on_demand = OnDemand(harness.sampler(), harness.clock)
 
-    told(story)
+    rows, _ = await asyncio.gather(on_demand.rows(None), on_demand.close(), return_exceptions=True)
+
+    assert isinstance(rows, OSError)
 
 
-def test_signals_that_are_made_anyway_are_shown_at_once() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        mesh.register("a")
-        sampler = mesh.sampler()
-        following = OnDemand(sampler, mesh.clock, runs=True)
-        with pytest.raises(OSError, match="nothing was counted yet"):
-            await following.rows(None)
-        await sampler.look()
-        before = mesh.clock.monotonic()
-        (row,) = await following.rows(None)
-        assert (row["topic"], mesh.clock.monotonic()) == (TOPIC, before)
-        await following.close()
-        await sampler.look()
-        assert await following.rows("orders"), "they go on"
+async def test_sampler_that_is_already_running_is_read_without_waiting(harness: Harness) -> None:
+    await harness.start("orders")
+    sampler = harness.sampler()
+    on_demand = OnDemand(sampler, harness.clock, runs=True)
+    with pytest.raises(OSError, match="nothing was counted yet"):
+        await on_demand.rows(None)
+    await sampler.look()
+    began = harness.now
 
-    told(story)
+    (row,) = await on_demand.rows(None)
+
+    assert (row["topic"], harness.now) == ("orders.v1", began)

@@ -1,136 +1,117 @@
-"""Replicas of `meshq signals` give one answer, whoever is asked, and one that begins anew goes on where the last stopped."""
+"""Replicas of `meshq signals` give the same result, and a new replica continues from its predecessor's."""
 
-from meshq.core.policy_parsing import parse_policy
+import asyncio
+
+import pytest
+
 from meshq.core.scaling.values import EVERY
 from meshq.ports import Announced
 from meshq.scaling.agreeing import ORDERED_WITHIN
-from meshq.scaling.figures import NO_WISHES, Wishes
 from meshq.scaling.sampler import Sampler
-from meshq.tasks import Tasks
-from tests.support.rigs.sampled_mesh import TOPIC, SampledMesh, told
-from tests.support.virtual_time import pass_time, until
+from tests.support.harness import Harness
+
+TOPIC = "orders.v1"
 
 
-def desired(sampler: Sampler, wishes: Wishes = NO_WISHES) -> int | None:
-    signal = sampler.of_topic(TOPIC, wishes)
+def desired(sampler: Sampler) -> int | None:
+    signal = sampler.of_topic(TOPIC)
     assert signal is not None
     return signal.decision.desired
 
 
-def register(mesh: SampledMesh, *numbers: int) -> None:
-    for number in numbers:
-        mesh.register(f"orders-{number}")
-        mesh.report(f"orders-{number}")
+async def start_before_surge(harness: Harness, **options: bool) -> Sampler:
+    """Return a sampler that has seen one replica. There are two now, both of which a new sampler would keep."""
+    await harness.start("orders")
+    sampler = harness.sampler(**options)
+    await sampler.look()
+    await harness.start("orders")
+    return sampler
 
 
-async def surge(mesh: SampledMesh, **options: bool) -> Sampler:
-    """One that has looked at four replicas, of which there are nine now: who only sees them takes all for wanted."""
-    register(mesh, *range(4))
-    elder = mesh.sampler(**options)
-    await elder.look()
-    register(mesh, *range(4, 9))
-    return elder
+async def test_newer_replica_follows_the_older_one(harness: Harness) -> None:
+    older = await start_before_surge(harness)
+    await asyncio.sleep(EVERY)
+    newer = harness.sampler()
+    for _ in range(5):
+        await older.look()
+        await newer.look()
+        assert (desired(older), desired(newer)) == (1, 1)
+        await asyncio.sleep(EVERY)
+
+    await harness.set_route("orders", scale={"min": 6})
+    await newer.look()
+    assert desired(newer) == 1
+    await older.look()
+    await newer.look()
+    assert (desired(older), desired(newer)) == (6, 6)
 
 
-def test_who_begins_goes_by_who_has_looked_for_longer() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        elder = await surge(mesh)
-        await pass_time(EVERY)
-        younger = mesh.sampler()
-        for _ in range(5):
-            await elder.look()
-            await younger.look()
-            assert (desired(elder), desired(younger)) == (4, 4)
-            await pass_time(EVERY)
-        mesh.scaled_by(parse_policy("orders", {"scale": {"min": 6}}))
-        await younger.look()
-        assert desired(younger) == 4
-        await elder.look()
-        await younger.look()
-        assert (desired(elder), desired(younger)) == (6, 6)
+async def test_follower_never_exposes_its_own_decision(harness: Harness) -> None:
+    await start_before_surge(harness)
+    await asyncio.sleep(EVERY)
+    newer = harness.sampler()
+    await newer.look()
+    await harness.set_route("orders", scale={"min": 6})
 
-    told(story)
+    evaluation = harness.spawn(newer.look())
+    for _ in range(50):
+        await asyncio.sleep(0)
+        assert desired(newer) == 1
+    assert evaluation.done()
 
 
-def test_nobody_is_told_what_a_follower_alone_would_say() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        await surge(mesh)
-        await pass_time(EVERY)
-        younger, answers = mesh.sampler(), set[int | None]()
-        await younger.look()
-        mesh.scaled_by(parse_policy("orders", {"scale": {"min": 6}}))
-        mesh.asked.on_question = lambda: answers.add(desired(younger))
-        await younger.look()
-        assert answers == {4}
+async def test_follower_adopts_a_new_decision_immediately(harness: Harness) -> None:
+    older, changes = await start_before_surge(harness), list[str]()
+    await asyncio.sleep(EVERY)
+    newer = harness.sampler()
+    harness.spawn(newer.run())
+    await harness.set_route("orders", scale={"min": 3})
+    await asyncio.sleep(0.1)
+    await older.look()
+    await asyncio.sleep(0.1)
+    newer.on_change(changes.append)
 
-    told(story)
+    await harness.set_route("orders", scale={"min": 6})
+    await older.look()
+    await asyncio.sleep(0.1)
 
-
-def test_what_is_decided_anew_is_told_at_once() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        elder, tasks, heard = await surge(mesh), Tasks(), list[str]()
-        await pass_time(EVERY)
-        younger = mesh.sampler()
-        tasks.start(younger.run(), "look")
-        await until(lambda: younger.pass_seconds is not None)
-        younger.on_change(heard.append)
-        mesh.scaled_by(parse_policy("orders", {"scale": {"min": 6}}))
-        await elder.look()
-        await pass_time(0.1)
-        assert (desired(younger), set(heard)) == (6, {TOPIC, "orders"})
-        await tasks.close()
-
-    told(story)
+    assert (desired(newer), set(changes)) == (6, {TOPIC, "orders"})
 
 
-def test_one_that_fell_silent_is_followed_no_more_but_what_it_ordered_stands() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        await surge(mesh)
-        await pass_time(ORDERED_WITHIN / 2)
-        register(mesh, *range(9))
-        heir = mesh.sampler()
-        await heir.look()
-        assert desired(heir) == 4
-        mesh.scaled_by(parse_policy("orders", {"scale": {"min": 6}}))
-        await pass_time(EVERY)
-        await heir.look()
-        assert desired(heir) == 6
+async def test_successor_starts_from_the_last_decision_and_then_decides_itself(harness: Harness) -> None:
+    await start_before_surge(harness)
+    await asyncio.sleep(ORDERED_WITHIN / 2)
+    successor = harness.sampler()
+    await successor.look()
+    assert desired(successor) == 1
 
-    told(story)
+    await harness.set_route("orders", scale={"min": 6})
+    await asyncio.sleep(EVERY)
+    await successor.look()
+    assert desired(successor) == 6
 
 
-def test_what_was_ordered_long_ago_and_who_only_looks_for_itself_say_nothing() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        await surge(mesh)
-        await pass_time(ORDERED_WITHIN + EVERY)
-        register(mesh, *range(9))
-        late = mesh.sampler()
-        await late.look()
-        assert desired(late) == 9
+@pytest.mark.parametrize(("speaks", "age"), [(True, ORDERED_WITHIN + EVERY), (False, 0)])
+async def test_old_and_unpublished_decisions_are_not_adopted(harness: Harness, speaks: bool, age: float) -> None:
+    await start_before_surge(harness, speaks=speaks)
+    await asyncio.sleep(age)
+    sampler = harness.sampler()
 
-    async def alone(mesh: SampledMesh) -> None:
-        await surge(mesh, speaks=False)
-        other = mesh.sampler()
-        await other.look()
-        assert desired(other) == 9
+    await sampler.look()
 
-    told(story)
-    told(alone)
+    assert desired(sampler) == 2
 
 
-def test_a_wake_is_not_undone_by_who_did_not_hear_of_it_yet() -> None:
-    async def story(mesh: SampledMesh) -> None:
-        register(mesh, 0)
-        mesh.leave("orders-0")
-        elder, younger, tasks = mesh.sampler(), mesh.sampler(), Tasks()
-        await elder.look()
-        await pass_time(EVERY)
-        tasks.start(younger.run(), "look")
-        await until(lambda: younger.pass_seconds is not None)
-        assert desired(younger) == 0
-        mesh.registry.announce(Announced.WAKES, [TOPIC])
-        await pass_time(0.1)
-        assert desired(younger) == 1
-        await tasks.close()
+async def test_activation_is_not_undone_by_a_replica_that_has_not_received_it(harness: Harness) -> None:
+    await (await harness.start("orders")).terminate()
+    await harness.sampler().look()
+    await asyncio.sleep(EVERY)
+    newer = harness.sampler()
+    harness.spawn(newer.run())
+    await harness.settle()
+    assert desired(newer) == 0
 
-    told(story)
+    await harness.registry.announce(Announced.WAKES, [TOPIC])
+    await asyncio.sleep(0.1)
+
+    assert desired(newer) == 1

@@ -1,0 +1,286 @@
+"""Autoscaling of real sidecars: from their load reports and the broker's statistics to a replica count."""
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshq.core.scaling import deployment
+from meshq.scaling.app import instances
+from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
+from meshq.scaling.keda import KedaScaler
+from meshq.scaling.sampler import Leading
+from tests.support.harness import AppRequest, Harness, Pod
+
+IDLE = {"idle": "20s"}
+
+
+async def signal(harness: Harness, topic: str = "orders.v1") -> dict[str, Any]:
+    """Return the topic's entry in `meshq scale explain`. The first request takes two evaluations, 5 s."""
+    response = await harness.control(f"GET /v1/scale/{topic.partition('.')[0]}")
+    (row,) = (row for row in response.json() if row["topic"] == topic)
+    return dict(row)
+
+
+async def desired_during(harness: Harness, seconds: int, topic: str = "orders.v1") -> list[int]:
+    """Return the successive desired replica counts during that time, without repeats."""
+    counts = [(await signal(harness, topic))["desired"]]
+    for _ in range(seconds // 5):
+        await asyncio.sleep(5)
+        if (desired := (await signal(harness, topic))["desired"]) != counts[-1]:
+            counts.append(desired)
+    return counts
+
+
+async def start_work(checkout: Pod, kind: str, address: str = "orders") -> None:
+    if kind == "request-reply":
+        checkout.call(address, headers={"Meshq-Timeout": "10m"})
+    elif kind == "event":
+        await checkout.publish("cart.closed@1")
+    else:
+        await checkout.send(address, headers={"Meshq-Key": "customer-7"} if kind == "ordered" else {})
+
+
+async def start_orders(harness: Harness, version: str = "1.0.0", **settings: str) -> Pod:
+    return await harness.start("orders", version, MESHQ_APP_TIMEOUT="10m", **settings)
+
+
+async def complete_one(checkout: Pod, orders: Pod, seconds: float) -> None:
+    """Let the autoscaler learn a service time."""
+    await checkout.send("orders")
+    request = await orders.app.next_request()
+    await asyncio.sleep(seconds)
+    request.respond(200)
+
+
+@pytest.mark.parametrize("kind", ["request-reply", "durable", "ordered", "event"])
+async def test_service_scales_to_zero_only_after_its_long_request_and_the_idle_time(
+    harness: Harness, kind: str
+) -> None:
+    orders = await start_orders(harness, MESHQ_ORDERED="1", MESHQ_SUBSCRIBE="closed:cart.closed@1=/closed")
+    checkout = await harness.start_client("checkout")
+    await harness.set_route("orders", scale=IDLE)
+    await complete_one(checkout, orders, 0.1)
+    await start_work(checkout, kind)
+    request = await orders.app.next_request()
+
+    assert await desired_during(harness, 60) == [1]
+    row = await signal(harness)
+    assert (row["inFlight"], row["ready"], row["stale"]) == (1, 0, False)
+    assert (await harness.control("GET /v1/instances/orders-1")).json()["inFlight"] == 1
+
+    request.respond(200)
+    assert await desired_during(harness, 20) == [1]
+    assert await desired_during(harness, 15) == [1, 0]
+
+
+async def test_message_in_flight_at_a_draining_instance_keeps_the_service_from_being_idle(harness: Harness) -> None:
+    """Only the broker shows this message: a draining instance is no replica, so its load report is ignored."""
+    draining = await start_orders(harness)
+    checkout = await harness.start_client("checkout")
+    await complete_one(checkout, draining, 0.1)
+    await checkout.send("orders")
+    request = await draining.app.next_request()
+    await draining.api("POST /v1/self/drain")
+    for _ in range(3):
+        await start_orders(harness)
+    await harness.set_route("orders", scale=IDLE)
+
+    # An idle service would lose its replicas at once, without the stabilization window.
+    assert await desired_during(harness, 60) == [3]
+    request.respond(200)
+    assert await desired_during(harness, 35) == [3, 0]
+
+
+@pytest.mark.parametrize("service_time_is_known", [False, True])
+async def test_message_in_flight_at_the_last_draining_instance_needs_a_replica(
+    harness: Harness, service_time_is_known: bool
+) -> None:
+    orders = await start_orders(harness)
+    checkout = await harness.start_client("checkout")
+    await harness.set_route("orders", scale=IDLE)
+    if service_time_is_known:
+        await complete_one(checkout, orders, 0.1)
+    await checkout.send("orders")
+    await orders.app.next_request()
+    await asyncio.sleep(6)
+    if service_time_is_known:
+        await signal(harness)
+    await orders.api("POST /v1/self/drain")
+
+    assert await desired_during(harness, 40) == [1]
+    assert (await signal(harness))["past"][0]["desired"] == 1
+
+
+@pytest.mark.parametrize("kind", ["request-reply", "durable"])
+async def test_instance_is_busy_while_it_handles_a_request_for_another_version(harness: Harness, kind: str) -> None:
+    """Only the load report shows this work: the message is in a queue of v1, which has its own instance."""
+    old, new = await start_orders(harness), await start_orders(harness, "2.0.0", MESHQ_SERVES="1")
+    checkout = await harness.start_client("checkout")
+    await harness.set_route("orders", scale=IDLE)
+    await old.api("POST /v1/self/pause")
+    await start_work(checkout, kind, "orders@1")
+    request = await new.app.next_request()
+
+    assert await desired_during(harness, 60, "orders.v2") == [1]
+    assert (await signal(harness, "orders.v2"))["inFlight"] == 0
+    request.respond(200)
+    assert await desired_during(harness, 35, "orders.v2") == [1, 0]
+
+
+async def test_long_requests_keep_the_replicas_that_they_occupy(harness: Harness) -> None:
+    pods = [await start_orders(harness, MESHQ_APP_CONCURRENCY="2") for _ in range(3)]
+    checkout = await harness.start_client("checkout")
+    await harness.set_route("orders", scale={"stabilization": "10s"})
+    for _ in range(6):
+        await checkout.send("orders")
+    await harness.until(lambda: sum(len(pod.app.in_flight) for pod in pods) == 6)
+    sampler = harness.sampler()
+    harness.spawn(sampler.run())
+
+    assert await desired_during(harness, 90) == [3]
+    assert (await signal(harness))["terms"]["atWork"] == 3
+    scaler = KedaScaler(sampler)
+    assert scaler.desired({"service": "orders"}) == scaler.desired({"service": "orders", "version": "1"}) == 3
+    assert scaler.desired({"service": "orders", "idle": "5s"}) == 3
+
+
+async def test_backlog_adds_replicas_according_to_the_reported_service_time_and_capacity(harness: Harness) -> None:
+    orders = await start_orders(harness, MESHQ_APP_CONCURRENCY="2")
+    checkout = await harness.start_client("checkout")
+    await complete_one(checkout, orders, 30)
+    for _ in range(10):
+        await checkout.send("orders")
+    await asyncio.sleep(6)
+
+    result = await harness.cli("scale", "status", "-o", "json")
+
+    (row,) = result.json()
+    assert (row["topic"], row["replicas"], row["desired"], row["serviceSeconds"]) == ("orders.v1", 1, 5, 30)
+    assert row["ready"] + row["inFlight"] == 10
+
+
+async def test_load_report_counts_handled_and_failed_messages(harness: Harness) -> None:
+    orders = await start_orders(harness, MESHQ_RETRY="1:1s")
+    checkout = await harness.start_client("checkout")
+    await signal(harness)
+    for status, seconds in ((200, 2), (503, 3)):
+        orders.app.respond_with(status, after=seconds)
+        await checkout.send("orders")
+        await harness.settle()
+    await asyncio.sleep(15)
+
+    expected = {"arrived": 2, "handled": 2, "failed": 1, "busySeconds": 5, "busySquares": 13}
+    assert (await signal(harness))["counts"] == pytest.approx(expected, abs=0.01)
+
+
+async def test_expired_call_counts_as_one_arrival(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    checkout = await harness.start_client("checkout")
+    await orders.api("POST /v1/self/pause")
+    await signal(harness)
+    for _ in range(3):
+        assert (await checkout.call("orders", headers={"Meshq-Timeout": "1s"})).status == 504
+    await asyncio.sleep(15)
+
+    assert (await signal(harness))["counts"]["arrived"] == 3
+
+
+async def test_service_is_not_idle_while_a_message_waits_for_a_retry(harness: Harness) -> None:
+    orders = await start_orders(harness, MESHQ_RETRY="2:1m")
+    checkout = await harness.start_client("checkout")
+    await harness.set_route("orders", scale=IDLE)
+    await checkout.send("orders")
+    (await orders.app.next_request()).respond(503)
+
+    assert await desired_during(harness, 45) == [1]
+    assert len(orders.app.requests) == 1
+
+
+async def test_spooled_message_keeps_its_sender_and_activates_its_target(harness: Harness, tmp_path: Path) -> None:
+    await (await start_orders(harness)).terminate()
+    shop = await harness.start("shop", MESHQ_SPOOL_DIR=str(tmp_path))
+    await harness.set_route("shop", scale=IDLE)
+    harness.faults.outage("broker", shop)
+    await shop.send("orders")
+    await asyncio.sleep(6)
+
+    assert await desired_during(harness, 40, "shop.v1") == [1]
+    assert (await signal(harness))["desired"] == 1
+
+
+async def test_dependency_of_a_waiting_instance_gets_a_replica(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    assert (await signal(harness))["desired"] == 0
+
+    await harness.create("shop", MESHQ_WAIT_FOR="orders").start()
+
+    assert await desired_during(harness, 15) == [0, 1]
+
+
+@pytest.mark.parametrize("kind", ["request-reply", "durable"])
+async def test_call_activates_a_service_at_zero_before_the_next_evaluation(harness: Harness, kind: str) -> None:
+    await (await start_orders(harness)).terminate()
+    checkout = await harness.start_client("checkout")
+    sampler = harness.sampler()
+    harness.spawn(sampler.run())
+    activity = KedaScaler(sampler).activity({"service": "orders"})
+    assert await anext(activity) is False
+
+    began = harness.now
+    await start_work(checkout, kind)
+
+    assert await anext(activity) is True
+    assert harness.now - began < 0.1
+
+
+class FakeDeployment:
+    """The Kubernetes API of one Deployment. Its pods are never deleted."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.replicas = len(names)
+        self.costs: dict[str, int | None] = dict.fromkeys(names)
+
+    async def scale(self, namespace: str, name: str) -> deployment.Scale:
+        return deployment.Scale(self.replicas, "app=orders", "1")
+
+    async def set_replicas(self, namespace: str, name: str, replicas: int, version: str) -> None:
+        self.replicas = replicas
+
+    async def pods(self, namespace: str, selector: str) -> list[deployment.Pod]:
+        return [deployment.Pod(name, cost=cost) for name, cost in self.costs.items()]
+
+    async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
+        self.costs[pod] = cost
+
+    async def scalers(self, namespace: str, name: str) -> list[str]:
+        return []
+
+
+async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_work_is_done(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    pods: dict[str, Pod] = {}
+    requests: dict[str, list[AppRequest]] = {}
+    for name, count in (("a", 2), ("b", 1), ("c", 3)):
+        pods[name] = await start_orders(harness, MESHQ_INSTANCE=f"{name}-abcdef", MESHQ_APP_CONCURRENCY=str(count))
+        for _ in range(count):
+            await checkout.send("orders")
+        requests[name] = await pods[name].app.next_requests(count)
+    await asyncio.sleep(6)
+    cluster, leader = FakeDeployment(list(pods)), Leading(harness.store, "signals-1")
+    sampler = harness.sampler(role=leader)
+    drains = Drains(lambda topic: instances(sampler.picture, topic), harness.registry.order_drain, harness.clock)
+    scaler = DirectScaler(sampler, cluster, [ScaledDeployment("shop", "orders", "orders.v1", 0, 2)], drains)  # type: ignore[arg-type]
+    for component in (leader, sampler, scaler):
+        harness.spawn(component.run())
+
+    await asyncio.sleep(40)
+    assert [(await pod.status())["state"] for pod in pods.values()] == ["ready", "draining", "ready"]
+    assert (cluster.replicas, set(cluster.costs.values())) == (3, {None})
+
+    requests["b"][0].respond(200)
+    await asyncio.sleep(15)
+    assert cluster.replicas == 2
+    assert [name for name, cost in cluster.costs.items() if cost] == ["b"]
