@@ -1,28 +1,34 @@
-"""A week of operations in virtual time, drawn from a seed: deployments of new majors and rollbacks, lost nodes, a registry and statistics that
-are away, and services at zero that depend on each other. No call fails while an instance that may serve it is ready, nothing waits for a
-service that nobody wakes, and replicas stay near to what the load explains. `make operations SEED=7` is the long run. A failure prints the
-seed, which draws the same again, and what happened before."""
+"""A week of operations in virtual time: rollouts, rollbacks, lost nodes, outages and services that scale to zero.
+
+`make operations SEED=7` runs the whole week. A failure prints the seed, which reproduces it, and the preceding events.
+"""
 
 import os
 
 import pytest
 
+from tests.fault.operations_simulation import Simulation
+from tests.support.harness import Harness
 from tests.support.operations import SEED, SERVICES, drawn
-from tests.support.rigs.operated_mesh import lived
 
-DAYS, DAY = (7, 3600.0) if "OPERATIONS_SEED" in os.environ else (1, 1200.0)
-"""A day without its idle hours, in seconds."""
-BUSY = 6.0
-"""Replicas of `orders` at noon of the busiest day."""
-TOLD = 60
-"""Lines of what happened before."""
+DAYS, DAY_SECONDS = (7, 3600.0) if "OPERATIONS_SEED" in os.environ else (1, 1200.0)
+"""A simulated day leaves out its idle hours."""
+PEAK_REPLICAS = 6.0
+"""The replicas of `orders` that are busy at noon on the busiest day."""
+CONTEXT_LINES = 60
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_a_week_of_operations_keeps_all_promises() -> None:
+async def test_week_of_operations_violates_no_invariant(harness: Harness) -> None:
     print(f"operations: SEED={SEED}, {DAYS} days")
-    world = lived(drawn(SEED, DAYS, DAY, BUSY), SERVICES)
-    first = next((number for number, line in enumerate(world.story) if "BROKEN" in line), len(world.story))
-    print(f"operations: {world.asked} calls, {world.made} pods, {world.broken} promises broken")
-    assert not world.broken, "\n".join(["", f"SEED={SEED}", *world.story[max(0, first - TOLD) : first + 5]])
+    simulation = Simulation(harness, SERVICES)
+
+    await simulation.run(drawn(SEED, DAYS, DAY_SECONDS, PEAK_REPLICAS))
+
+    violations = simulation.violations
+    print(f"operations: {simulation.call_count} calls, {simulation.pod_count} pods, {len(violations)} violations")
+    assert simulation.call_count > 100
+    assert not violations, "\n".join(
+        ["", f"SEED={SEED}", *simulation.timeline[max(0, violations[0] - CONTEXT_LINES) : violations[0] + 5]]
+    )
