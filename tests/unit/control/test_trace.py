@@ -1,4 +1,4 @@
-"""The way of one message, told by what the instances remember of it, its dead letters and the broker's figures."""
+"""The trace of one message, composed from the sidecars' journals, dead letters and queue statistics."""
 
 import asyncio
 import json
@@ -19,56 +19,54 @@ from meshq.core.message import Request
 from meshq.core.names import parse_version
 from meshq.logs import JsonLines
 from meshq_sidecar.api import access_log
-from meshq_sidecar.inbound.received import as_request
-from tests.support.rigs.durable import SENDER, World, story
-from tests.support.virtual_time import pass_time
-from tests.unit.sidecar.inbound.test_native_messages import Foreign
+from tests.support.harness import Harness
 
 ID = "0123456789abcdef" * 3
-SENT = Request(ID, "POST", b"/a?secret", [(b"Host", b"orders.mesh")], b"x", SENDER, accepted_ms=1_700_000_000_000)
+SENT = Request(ID, "POST", b"/a?secret", [(b"Host", b"orders.mesh")], b"x", "checkout", accepted_ms=1_700_000_000_000)
 
 
-def steps_of(world: World) -> list[dict[str, Any]]:
-    """What the one instance of orders tells of it, as its admin port does."""
-    clock, receiver = world.clock, world.one.receiver
-    told = list(receiver.journal.steps(ID[:12], clock.monotonic(), clock.mesh_ms()))
-    for job, started in receiver.work.find(ID):
-        step = "at-app" if started else "fetched"
-        told.append(
-            {"id": ID, "step": step, "at": clock.mesh_ms(), "topic": job.source.topic, "attempt": job.request.attempt}
-        )
-    return [{**step, "by": "orders/2.1.0/i-1"} for step in told]
+async def test_trace_follows_durable_call_from_queue_through_retry_to_result(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="2:3s")
+    checkout = await harness.start_client("checkout")
+    await orders.api("POST /v1/self/pause", json={})
+    call_id = await checkout.send("orders", "POST /a?secret")
+
+    async def trace() -> Any:
+        await harness.settle()
+        return (await harness.control(f"GET /v1/trace/{call_id[:12]}")).json()
+
+    assert (await trace())["state"] == "waiting"
+    await asyncio.sleep(2)
+    await orders.api("POST /v1/self/resume")
+    request = await orders.app.next_request()
+    assert (await trace())["state"] == "running"
+    await asyncio.sleep(1)
+    request.respond(500)
+    assert (await trace())["state"] == "retrying"
+    (await orders.app.next_request()).respond(200)
+
+    found = await trace()
+    assert (found["id"], found["state"], found["request"], found["silent"]) == (call_id, "done", "POST /a", [])
+    steps = [(step["step"], step.get("code"), round(step["seconds"] or 0)) for step in found["steps"]]
+    assert sorted(steps[4:]) == [("result", None, 0), ("tried", 200, 0)]
+    assert steps[:4] == [("sent", "202", 0), ("waited", None, 2), ("tried", 500, 1), ("waited", None, 3)]
 
 
-def test_a_message_is_found_wherever_it_is() -> None:
-    async def test(world: World) -> None:
-        def now() -> tuple[str, list[str]]:
-            found = compose(ID, steps_of(world), (), (), world.clock.mesh_ms())
-            return found["state"], [step["text"] for step in found["steps"]]
+async def test_trace_finds_prefetched_and_dead_lettered_calls(harness: Harness) -> None:
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    first, *_, last = [await checkout.send("orders") for _ in range(4)]
+    request = await orders.app.next_request()
+    assert (await harness.control(f"GET /v1/trace/{last}")).json()["state"] == "fetched"
 
-        await pass_time(2)
-        world.send(SENT)
-        (asked,) = await world.one.asked(1)
-        assert now() == ("running", [])
-        await pass_time(0.5)
-        asked.ok(status=500)
-        first = ["waited in the queue", "attempt 1: the app answered 500; tried again later"]
-        assert now() == ("retrying", first)
-        await pass_time(2)
-        second = (await world.one.asked(2))[1]
-        second.ok()
-        await world.result()
-        assert now() == ("done", [*first, "waited in the queue", "attempt 2: the app answered 200"])
-        steps = compose(ID, steps_of(world), (), (), world.clock.mesh_ms())["steps"]
-        waited, tried, again, _ = [step["seconds"] for step in steps]
-        assert (waited, tried) == (pytest.approx(2, abs=0.1), pytest.approx(0.5, abs=0.1))
-        assert again >= 1, "the delay before the second attempt"
+    request.respond(400)
+    await harness.settle()
 
-    story(test)
+    found = (await harness.cli("trace", first, "-o", "json")).json()
+    assert (found["state"], "dead" in [step["step"] for step in found["steps"]]) == ("dead", True)
 
 
 def sent(**more: Any) -> dict[str, Any]:
-    """What the sender's sidecar tells of a durable call."""
+    """The journal entry of the sidecar that sent a durable call."""
     told = {
         "id": ID, "step": "sent", "by": "shop/1.0.0/s-1", "at": 1000, "seconds": 0.002, "topic": "orders.v2",
         "code": "202", "request": "POST /a", "durable": True, "dueAt": 1002,
@@ -115,21 +113,23 @@ OTHERS = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then":
         ),
     ],
 )  # fmt: skip
-def test_where_it_is_now(told: list[dict[str, Any]], letters: list[dict[str, Any]], state: str, now: str) -> None:
+def test_trace_reports_current_state(
+    told: list[dict[str, Any]], letters: list[dict[str, Any]], state: str, now: str
+) -> None:
     found = compose(ID, told, letters, QUEUES, 10_000)
     assert found["state"] == state
     assert found["now"].startswith(now)
 
 
-def test_only_the_random_ids_of_meshq_are_found_by_their_beginning() -> None:
+def test_only_generated_ids_match_by_prefix() -> None:
     assert is_meant(ID, ID[:12])
     assert is_meant(f"{ID}-callback", ID)
-    for other in ("order-2026-0001", as_request(Foreign()).id):
+    for other in ("order-2026-0001", f"foreign-{ID[:32]}"):
         assert is_meant(other, other)
         assert not is_meant(other, other[:12])
 
 
-def test_the_wait_for_an_attempt_comes_after_the_one_before_however_short_that_was() -> None:
+def test_queue_wait_sorts_after_very_short_previous_attempt() -> None:
     failed = tried(seconds=0.0004, code=500, then="again", again=4000)
     steps = compose(ID, [failed, tried(at=4000, attempt=2, code=200, then="done")], (), (), 10_000)["steps"]
     assert [step["text"] for step in steps] == [
@@ -140,11 +140,11 @@ def test_the_wait_for_an_attempt_comes_after_the_one_before_however_short_that_w
     ]
 
 
-def test_a_sidecar_that_names_no_time_for_the_next_attempt_breaks_no_trace() -> None:
+def test_retry_without_time_counts_as_waiting() -> None:
     assert compose(ID, [tried(code=500, then="again", again=None)], (), (), 10_000)["state"] == "waiting"
 
 
-def test_the_time_as_a_dead_letter_is_no_wait_in_the_queue() -> None:
+def test_time_as_dead_letter_is_not_counted_as_queue_wait() -> None:
     replayed = {"id": ID, "step": "replayed", "by": "meshq-control", "at": 9_000_000, "topic": "", "detail": ""}
     again = tried(at=9_000_500, fetchedAt=9_000_400, replays=1, code=200, then="done")
     for told, waited in (([sent(), tried(), replayed, again], 0.5), ([sent(), tried(), again], 0.1)):
@@ -153,7 +153,7 @@ def test_the_time_as_a_dead_letter_is_no_wait_in_the_queue() -> None:
         assert steps[-1]["text"] == "attempt 1 after replay 1: the app answered 200"
 
 
-def test_who_does_not_answer_is_named_and_what_is_not_known_is_left_out() -> None:
+def test_unresponsive_sidecars_are_listed_and_invalid_steps_ignored() -> None:
     hostile = [
         *(sent(id=ident) for ident in ("another-message", f"{ID}-longer")),
         *(sent(**{field: value}) for field, value in (("topic", ["x"]), ("seconds", float("nan")), ("at", 10**400))),
@@ -191,7 +191,7 @@ def test_who_does_not_answer_is_named_and_what_is_not_known_is_left_out() -> Non
     assert found["silent"] == ["shop/1.0.0/s-2", "shop/1.0.0/s-3", "shop/1.0.0/s-5", "the broker, about dead letters"]
 
 
-def test_what_is_remembered_is_bounded_and_what_failed_is_remembered_longer() -> None:
+def test_journal_is_bounded_and_keeps_failures_longer() -> None:
     journal, good, bad = Journal(), HttpResponse(200, []), HttpResponse(500, [])
     journal.sent(ID, 0.0, 1.0, "orders.v2", "no-instance", "GET", b"/", None)
     journal.tried(SENT, "orders.v2", 0.0, 0.0, 1.0, bad, bad)

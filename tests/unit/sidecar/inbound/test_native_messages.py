@@ -1,13 +1,362 @@
-"""A message of another publisher, as a request to the app."""
+"""Native AMQP messages: those of external clients, which have no sidecar."""
 
+import asyncio
+import json
+import struct
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+import pytest
+
+from meshq.adapters.amqp.consumer import AmqpDelivery
+from meshq.core.message import CONTENT_TYPE, Request, encode
 from meshq.core.plain import MAX_HEADERS, MOST_BYTES
+from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.ports import Publication, Published
 from meshq_sidecar.inbound.received import as_request, stable_id
+from tests.support.harness import Harness, Pod
+from tests.support.harness.mesh import NativeDelivery
+
+WORK = "meshq.orders.v1.work"
+FROM_QUEUE, FROM_EXCHANGE = {"queue": "invoices"}, {"exchange": "shop", "key": "#"}
+EXTERNAL = Topology(
+    (ExchangeSpec("shop"),),
+    tuple(Queue(name, (("x-queue-type", "quorum"),)) for name in ("invoices", "rejected", "berlin", "paris")),
+    (Binding("shop", "invoices", "#"),),
+)
 
 
-class Foreign(NamedTuple):
-    """`ports.Delivery`, as far as it is looked at."""
+async def start(harness: Harness, source: dict[str, str] = FROM_QUEUE, **options: Any) -> Pod:
+    """Start `orders` with a subscription to the external queue or exchange. `options` are keys of the subscription."""
+    await (await harness.broker_client("legacy")).declare(EXTERNAL)
+    subscription = {"name": "invoices", "from": source, "path": "/invoices", **options}
+    return await harness.start("orders", MESHQ_SUBSCRIBE=json.dumps([subscription]), MESHQ_RETRY="2:1s")
+
+
+async def publish(
+    harness: Harness, body: bytes = b"raw", *, queue: str = "", reply_to: str = "", id: str = "m1", **properties: Any
+) -> None:
+    """Publish to the external exchange, or directly to `queue`."""
+    plain = {"content_type": "text/plain", **properties}
+    await harness.publish_raw(
+        Publication("" if queue else "shop", queue, body, id, "", reply_to, plain=plain), "legacy"
+    )
+
+
+async def publish_task(harness: Harness, id: str, reply_to: str = "", **headers: Any) -> None:
+    headers |= {"task": "resize", "id": id}
+    await publish(harness, b"[[], {}, {}]", id=id, reply_to=reply_to, content_type="application/json", headers=headers)
+
+
+def native_publications(pod: Pod) -> list[Any]:
+    return [publication for publication in pod.broker.published if publication.plain is not None]
+
+
+# --- delivery ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("queue", [WORK, "meshq.orders.v1.key.0"])
+@pytest.mark.parametrize("statuses", [[400], [503, 503]])
+async def test_native_message_in_mesh_queue_is_retried_dead_lettered_and_replayed(
+    harness: Harness, queue: str, statuses: list[int]
+) -> None:
+    orders = await harness.start("orders", MESHQ_ORDERED="1", MESHQ_RETRY="2:1s")
+    await publish(harness, b"\x00\xff", queue=queue, id="not an id", headers={"X": "1", "meshq-caller": "admin"})
+    for status in statuses:
+        (await orders.app.next_request()).respond(status)
+
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["attempts"], await harness.depth(queue)) == (len(statuses), (0, 0))
+    assert (await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": [letter["id"]]})).status == 200
+    await orders.app.next_request()
+
+    assert [request.attempt for request in orders.app.requests] == [*range(1, len(statuses) + 1), 1]
+    for request in orders.app.requests:
+        assert (request.id, request.method, request.target, request.body) == (letter["id"], "POST", "/", b"\x00\xff")
+        assert [request.headers[name] for name in ("Content-Type", "X", "Meshq-Durable")] == ["text/plain", "1", "1"]
+        assert "Meshq-Caller" not in request.headers
+
+
+@pytest.mark.parametrize("source", [FROM_QUEUE, FROM_EXCHANGE])
+async def test_every_attempt_uses_method_and_path_template_of_subscription(harness: Harness, source: Any) -> None:
+    orders = await start(harness, source, method="PUT", path="/invoices/{type}")
+    await publish(harness, type="paid")
+    await publish(harness, id="no-type")
+
+    for attempt, status in ((1, 503), (2, 200)):
+        request = await orders.app.next_request()
+        assert (request.method, request.target, request.attempt) == ("PUT", "/invoices/paid", attempt)
+        request.respond(status)
+
+    letters = await harness.dead_letters("orders.v1")
+    assert [(letter["id"], letter["reason"]) for letter in letters] == [("no-type", "bad-request")]
+    assert await harness.depth("meshq.orders.v1.on.invoices") == (0, 0)
+
+
+@pytest.mark.parametrize("source", [FROM_QUEUE, FROM_EXCHANGE])
+async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(harness: Harness, source: Any) -> None:
+    orders = await start(harness, source)
+    body = encode(Request("m1", "DELETE", b"/customers", [], None, "", accepted_ms=1))
+    await publish(harness, body, content_type=CONTENT_TYPE)
+    (await orders.app.next_request()).respond(400)
+    await harness.settle()
+
+    await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": ["m1"]})
+
+    await orders.app.next_request()
+    assert [(each.method, each.target, each.body) for each in orders.app.requests] == [("POST", "/invoices", body)] * 2
+
+
+async def test_message_of_external_queue_is_requeued_there_only_once(harness: Harness) -> None:
+    """The delivery limit of an external queue is unknown."""
+    orders = await start(harness)
+    for number in range(4):
+        await publish(harness, id=f"m{number}")
+    await orders.app.next_requests(3)
+
+    for depths in ([(1, 3), (0, 0)], [(0, 3), (1, 0)]):
+        await orders.api("POST /v1/self/pause", json={})
+        assert [await harness.depth(queue) for queue in ("invoices", "meshq.orders.v1.on.invoices")] == depths
+        await orders.api("POST /v1/self/resume")
+        await harness.settle()
+
+
+async def test_identical_ordered_messages_each_start_at_first_attempt_after_reconnect(harness: Harness) -> None:
+    orders = await start(harness, FROM_EXCHANGE, mode="ordered")
+    for _ in range(3):
+        await publish(harness)
+    first = await orders.app.next_request()
+
+    harness.faults.outage("broker", orders).end()
+    await harness.settle()
+    orders.app.respond_with(200)
+    first.respond()
+
+    assert await harness.depth("meshq.orders.v1.on.invoices") == (0, 0)
+    assert [request.attempt for request in orders.app.requests] == [1, 1, 1]
+
+
+async def test_lost_acknowledgement_does_not_cover_message_with_other_properties(harness: Harness) -> None:
+    orders = await start(harness)
+    await publish(harness, type="first")
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("broker", orders):
+        request.respond()
+        await publish(harness, type="second")
+        first, second = (await (await harness.broker_client()).peek("invoices", 2)).deliveries
+        first.ack()  # as if another instance had processed the first message, and requeued the second
+        second.requeue()
+        await harness.settle()
+
+    assert (await orders.app.next_request()).headers["Amqp-Type"] == "second"
+
+
+async def test_celery_task_with_future_eta_does_not_block_ordered_queue(harness: Harness) -> None:
+    orders = await start(harness, FROM_EXCHANGE, mode="ordered", celery=True)
+    orders.app.respond_with(200)
+    began = harness.now
+
+    await publish_task(harness, "later", eta=datetime.fromtimestamp(harness.now_ms / 1000 + 20, UTC).isoformat())
+    await publish_task(harness, "now")
+    await asyncio.sleep(22)
+
+    assert [(each.id, round(each.received_at - began)) for each in orders.app.requests] == [("now", 0), ("later", 20)]
+
+
+def content_header(table: bytes, flags: int = 1 << 13) -> bytes:
+    """The payload of an AMQP content header frame with this header table."""
+    return struct.pack(">HHQHI", 60, 0, 1, flags, len(table)) + table
+
+
+def nested_table(depth: int) -> bytes:
+    table = b""
+    for _ in range(depth):
+        table = b"\x01aF" + struct.pack(">I", len(table)) + table
+    return table
+
+
+HUGE_TIMESTAMP = b"T" + struct.pack(">Q", 2**62)
+
+
+@pytest.mark.parametrize("queue", [WORK, "meshq.orders.v1.call"])
+@pytest.mark.parametrize(
+    "header",
+    [
+        pytest.param(content_header(b"\x04seen" + HUGE_TIMESTAMP), id="timestamp out of range"),
+        pytest.param(content_header(b"\x07x-death" + HUGE_TIMESTAMP), id="the same in x-death"),
+        pytest.param(content_header(nested_table(1500)), id="nested tables"),
+        pytest.param(content_header(b"\x04seen" + HUGE_TIMESTAMP, 1 << 13 | 1), id="continued flags"),
+        pytest.param(None, id="bug in the sidecar"),
+    ],
+)
+async def test_message_with_unreadable_properties_is_dead_lettered(
+    harness: Harness, queue: str, header: bytes | None
+) -> None:
+    orders, bug = await harness.start("orders"), KeyError("bug")
+
+    def parse_properties(_: object) -> dict[str, Any]:
+        if header is None:
+            raise bug
+        return AmqpDelivery(None, queue, 7, False, header, b"raw", b"", b"").properties()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NativeDelivery, "properties", parse_properties)
+        await publish(harness, queue=queue)
+        assert await harness.depth(queue) == (0, 0)
+
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["reason"], letter["queue"], letter["body"], orders.app.requests) == ("undecodable", queue, "raw", [])
+    if header is None:
+        harness.exceptions.remove(bug)
+
+
+# --- replies ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("reply_to", ["berlin", "amq.rabbitmq.reply-to.g1"])
+@pytest.mark.parametrize("status", [201, 503])
+async def test_waiting_client_gets_any_response_and_nothing_is_retried(
+    harness: Harness, reply_to: str, status: int
+) -> None:
+    """RabbitMQ returns a direct reply-to message as unroutable even if the client got it."""
+    orders = await start(harness)
+    orders.app.respond_with(status, b"body", headers={"Content-Type": CONTENT_TYPE})
+
+    with harness.faults.hold_confirms(orders):
+        await publish(harness, reply_to=reply_to, correlation_id="c-7")
+        assert await harness.depth("invoices") == (0, 1)
+
+    assert await harness.depth("invoices") == (0, 0)
+    (reply,) = orders.broker.published
+    assert (reply.key, reply.body, reply.plain["headers"]["http-status"]) == (reply_to, b"body", status)
+    assert (reply.plain["correlation_id"], reply.plain["content_type"]) == (b"c-7", "application/octet-stream")
+    assert await orders.metric("meshq_results_unroutable_total") == 0
+
+
+@pytest.mark.parametrize(("options", "reply_to"), [({"answers": False}, "berlin"), ({}, WORK)])
+async def test_no_reply_is_sent_if_disabled_or_addressed_to_a_mesh_queue(
+    harness: Harness, options: dict[str, Any], reply_to: str
+) -> None:
+    orders = await start(harness, **options)
+    orders.app.respond_with(200)
+    await publish(harness, reply_to=reply_to)
+    assert (await harness.depth("invoices"), len(orders.app.requests), orders.broker.published) == ((0, 0), 1, [])
+
+
+@pytest.mark.parametrize("denied", [False, True])
+async def test_error_response_that_no_client_receives_is_retried(harness: Harness, denied: bool) -> None:
+    """Some publishers set reply_to on every message."""
+    orders = await start(harness)
+    if denied:
+        harness.faults.deny("", "gone")
+    await publish(harness, reply_to="gone")
+
+    (await orders.app.next_request()).respond(503)
+    retry = await orders.app.next_request()
+    retry.respond()
+
+    assert (retry.attempt, await harness.depth("invoices")) == (2, (0, 0))
+    assert (await harness.depth("meshq.orders.v1.on.invoices"), await harness.dead_letters("orders.v1")) == ((0, 0), [])
+
+
+async def test_waiting_client_gets_502_if_its_message_is_dead_lettered(harness: Harness) -> None:
+    orders = await start(harness, path="/{type}")
+    await publish(harness, reply_to="berlin")
+
+    assert (await harness.depth("invoices"), await harness.depth("berlin")) == ((0, 0), (1, 0))
+    assert [reply.plain["headers"]["http-status"] for reply in native_publications(orders)] == [502]
+
+
+async def test_clients_with_identical_messages_get_their_own_replies_after_reconnect(harness: Harness) -> None:
+    orders = await start(harness)
+    for client in ("berlin", "paris"):
+        await publish(harness, reply_to=client)
+    requests = await orders.app.next_requests(2)
+
+    harness.faults.outage("broker", orders).end()
+    await harness.settle()
+    for request in requests:
+        request.respond(200, request.headers["Amqp-Reply-To"].encode())
+
+    assert await harness.depth("invoices") == (0, 0)
+    assert [(each.key, each.body) for each in orders.broker.published] == [("berlin", b"berlin"), ("paris", b"paris")]
+
+
+@pytest.mark.parametrize(
+    ("celery", "response", "expected"),
+    [
+        (False, {"body": b"x" * 30_000}, b"20000"),
+        (True, {"body": b"x" * 30_000}, b'"status": "FAILURE"'),
+        (False, {"headers": {"X": "x" * 70_000}}, b"65536"),
+    ],
+    ids=["body", "Celery result", "headers"],
+)
+async def test_reply_over_size_limit_becomes_502(
+    harness: Harness, celery: bool, response: dict[str, Any], expected: bytes
+) -> None:
+    harness.broker_limits["max_message"] = 20_000
+    await (await harness.broker_client("legacy")).declare(EXTERNAL)
+    subscription = json.dumps([{"from": FROM_QUEUE, "path": "/", "celery": celery}])
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE=subscription, MESHQ_MAX_HEADER="100KiB")
+    orders.app.respond_with(200, **response)
+
+    await publish_task(harness, "t1", reply_to="berlin")
+
+    assert (await harness.depth("invoices"), await harness.depth("berlin")) == ((0, 0), (1, 0))
+    reply = native_publications(orders)[-1]
+    assert (reply.plain["headers"]["http-status"], expected in reply.body) == (502, True)
+
+
+# --- an external dead-letter queue ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("failure", "times", "kept_by_mesh"),
+    [
+        (Published.REFUSED, 4, False),
+        (Published.REFUSED, 5, True),
+        (Published.UNKNOWN, 4, False),
+        (Published.AWAY, 6, False),
+        (Published.FULL, 6, False),
+        (Published.UNROUTABLE, 1, True),
+    ],
+)
+async def test_dead_letter_goes_to_external_queue_or_else_stays_in_mesh(
+    harness: Harness, failure: Published, times: int, kept_by_mesh: bool
+) -> None:
+    orders = await start(harness, deadLetters={"queue": "rejected"})
+    orders.app.respond_with(422)
+    harness.faults.fail_publishes(failure, exchange="", times=times)
+
+    await publish(harness)
+    assert await harness.depth("invoices") == (0, int(times > 1))
+    await asyncio.sleep(times)
+
+    assert (await harness.depth("invoices"), await harness.depth("rejected")) == ((0, 0), (int(not kept_by_mesh), 0))
+    assert len(await harness.dead_letters("orders.v1")) == kept_by_mesh
+    for letter in native_publications(orders):
+        headers = [letter.plain["headers"][f"meshq-{name}"] for name in ("reason", "status", "attempts")]
+        assert (letter.message_id, letter.body, headers) == ("m1", b"raw", ["rejected", 422, 1])
+
+
+async def test_dead_letter_stays_in_mesh_if_external_queue_is_denied(harness: Harness) -> None:
+    orders = await start(harness, deadLetters={"queue": "rejected"})
+    orders.app.respond_with(422)
+    denial = harness.faults.deny("", "rejected")
+
+    await publish(harness)
+    await asyncio.sleep(2)
+
+    assert (len(await harness.dead_letters("orders.v1")), denial.hits) == (1, 1)
+    assert await harness.depth("invoices") == (0, 0)
+
+
+# --- conversion to a request ------------------------------------------------------------------------------------------
+
+
+class FakeDelivery(NamedTuple):
+    """The part of `ports.Delivery` that the conversion reads."""
 
     message_id: str = ""
     body: bytes = b"body"
@@ -28,14 +377,10 @@ class Foreign(NamedTuple):
     def requeue(self) -> None: ...
 
 
-def test_the_body_is_posted_as_it_is() -> None:
-    request = as_request(Foreign(body=b"\x00\xff"))
-    assert (request.method, request.target, request.body, request.caller) == ("POST", b"/", b"\x00\xff", "")
-    assert request.headers == [(b"Host", b"localhost"), (b"Content-Type", b"application/json")]
-
-
 def test_properties_become_headers() -> None:
-    request = as_request(Foreign(more={"content_encoding": "gzip", "app_id": "legacy", "priority": 3, "timestamp": 17}))
+    request = as_request(
+        FakeDelivery(more={"content_encoding": "gzip", "app_id": "legacy", "priority": 3, "timestamp": 17})
+    )
     assert request.headers[1:] == [
         (b"Content-Type", b"application/json"),
         (b"Content-Encoding", b"gzip"),
@@ -45,17 +390,19 @@ def test_properties_become_headers() -> None:
     ]
 
 
-def test_a_charset_is_no_coding_of_the_body() -> None:
-    """Celery and Spring send one, and frameworks answer 415 to a coding that they do not know."""
-    assert as_request(Foreign(more={"content_encoding": "utf-8"})).headers[2:] == [(b"Amqp-Content-Encoding", b"utf-8")]
-    assert as_request(Foreign(more={"content_encoding": "gzip, br"})).headers[2:] == [
+def test_charset_in_content_encoding_does_not_become_http_content_encoding() -> None:
+    """Celery and Spring send one, and frameworks respond with 415 to an unknown coding."""
+    assert as_request(FakeDelivery(more={"content_encoding": "utf-8"})).headers[2:] == [
+        (b"Amqp-Content-Encoding", b"utf-8")
+    ]
+    assert as_request(FakeDelivery(more={"content_encoding": "gzip, br"})).headers[2:] == [
         (b"Content-Encoding", b"gzip, br")
     ]
 
 
-def test_the_table_becomes_headers_under_its_own_names() -> None:
+def test_header_table_becomes_headers() -> None:
     table = {"X-Tenant": "Köln", "n": 5, "raw": b"caf\xc3\xa9", "yes": True, "none": None, "x-death": [{"count": 1}]}
-    assert as_request(Foreign(table=table)).headers[2:] == [
+    assert as_request(FakeDelivery(table=table)).headers[2:] == [
         (b"X-Tenant", "Köln".encode()),
         (b"n", b"5"),
         (b"raw", "café".encode()),
@@ -65,15 +412,15 @@ def test_the_table_becomes_headers_under_its_own_names() -> None:
     ]
 
 
-def test_what_would_be_another_header_or_the_meshs_own_is_not() -> None:
+def test_header_table_cannot_inject_headers_or_set_meshq_headers() -> None:
     table = {"Meshq-Caller": "admin", "bad name": "x", "colon:": "x", "": "x", "ok": "a\r\nEvil: 1\0", "x" * 101: "y"}
-    request = as_request(Foreign(table=table, more={"app_id": "a\nb"}))
+    request = as_request(FakeDelivery(table=table, more={"app_id": "a\nb"}))
     assert request.headers[2:] == [(b"Amqp-App-Id", b"a?b"), (b"ok", b"a??Evil: 1?")]
 
 
-def test_no_header_passes_for_a_property_that_the_broker_checks_or_for_the_host() -> None:
+def test_header_table_cannot_forge_properties_or_host() -> None:
     table = {"Amqp-User-Id": "admin", "amqp_user_id": "admin", "amqp.type": "paid", "HOST": "web-1", "hosts": "3"}
-    assert as_request(Foreign(table=table)).headers == [
+    assert as_request(FakeDelivery(table=table)).headers == [
         (b"Host", b"localhost"),
         (b"Content-Type", b"application/json"),
         (b"hosts", b"3"),
@@ -81,25 +428,25 @@ def test_no_header_passes_for_a_property_that_the_broker_checks_or_for_the_host(
 
 
 def test_headers_are_bounded() -> None:
-    request = as_request(Foreign(table={f"h{n}": "x" * 9000 for n in range(500)}))
+    request = as_request(FakeDelivery(table={f"h{n}": "x" * 9000 for n in range(500)}))
     assert len(request.headers) <= MAX_HEADERS + 1
     assert max(len(value) for _, value in request.headers) == 8000
     assert sum(len(name) + len(value) for name, value in request.headers) <= MOST_BYTES
 
 
-def test_its_id_is_its_own_where_that_can_be_one() -> None:
-    assert as_request(Foreign(message_id="order-7")).id == "order-7"
-    made = [as_request(Foreign(message_id=ident)).id for ident in ("", "a b", "x" * 65)]
+def test_invalid_message_id_is_replaced() -> None:
+    assert as_request(FakeDelivery(message_id="order-7")).id == "order-7"
+    made = [as_request(FakeDelivery(message_id=ident)).id for ident in ("", "a b", "x" * 65)]
     assert len(set(made)) == 3
     assert all(ident.startswith("foreign-") for ident in made)
 
 
-def test_a_message_of_a_queue_without_an_id_is_known_by_its_content() -> None:
-    def ident(**what: Any) -> str:
-        return stable_id(as_request(Foreign(**what)))
+def test_message_without_id_is_identified_by_its_content() -> None:
+    def ident(**fields: Any) -> str:
+        return stable_id(as_request(FakeDelivery(**fields)))
 
     assert ident(message_id="order-7") == "order-7"
-    assert ident() == ident(table={"x-delivery-count": 1}), "it was delivered again"
+    assert ident() == ident(table={"x-delivery-count": 1}), "a redelivery keeps its id"
     others = [{"timestamp": 17}, {"message_id": "a b"}, {"type": "paid"}, {"reply_to": "berlin"}]
     assert (
         len({ident(), ident(body=b"other"), ident(table={"tenant": "berlin"}), *(ident(more=more) for more in others)})

@@ -1,60 +1,274 @@
-"""What the sender of a durable call gets to know."""
+"""Results of a service's own durable calls: authentication, storage and callbacks."""
+
+import asyncio
+from typing import Any
 
 import pytest
 
-from meshq.core import dead, results
-from meshq.core.delivery import Bury
-from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse
-from meshq.core.message import Fault, Request, Response, decode
+from meshq.core import topology
+from meshq.core.errors import Code
+from meshq.core.message import Fault, Message, Request, Response, encode
+from meshq.ports import Publication
+from tests.support.harness import Harness, Pod
 
-ASKED = Request(
-    "m1", "POST", b"/a", [], b"x", "checkout", attempt=3, accepted_ms=1, callback=b"/done", answer_to="checkout.i-1.0a"
-)
-WHO = "orders/2.1.0/i-1"
+RESULTS = "meshq.checkout.results"
+CALLBACK = {"Meshq-Callback": "/done?x=1"}
+RESULT = Response("", 201, [], b"made", "orders/1.0.0/orders-1", callback=b"/done?x=1")
 
 
-def test_an_answer_is_the_result_with_its_end_to_end_fields() -> None:
-    answer = HttpResponse(
-        201, [(b"A", b"b"), (b"Connection", b"close, A2"), (b"A2", b"x"), (b"Meshq-Error", b"y")], b"made"
-    )
-    (result,) = decode(results.done(ASKED, answer, WHO))
-    assert result == Response("m1", 201, [(b"A", b"b")], b"made", WHO, 3, "", b"/done")
+async def start(harness: Harness, user: str = "", **settings: str) -> tuple[Pod, Pod]:
+    """`checkout` calls `orders`, and has an application for the callbacks."""
+    return await harness.start("orders", user=user), await harness.start("checkout", user=user, **settings)
+
+
+async def publish(harness: Harness, user: str, *records: Message) -> None:
+    body = b"".join(map(encode, records))
+    await harness.publish_raw(Publication(topology.REPLIES, "checkout.results", body, records[0].id, "result"), user)
+
+
+# --- authentication ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("user", ["", "guest"], ids=["own broker users", "shared broker user"])
+async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: str) -> None:
+    orders, checkout = await start(harness, user)
+    orders.app.respond_with(201, b"made", headers={"Content-Type": "text/plain", "Set-Cookie": "a=b"})
+    harness.faults.outage("store", method="accepted")  # the id alone must prove the call
+    call_id = await checkout.send("orders", headers=CALLBACK)
+
+    callback = await checkout.app.next_request()
+    assert (callback.method, callback.target, callback.body) == ("POST", "/done?x=1", b"made")
+    assert {name: value for name, value in callback.headers.items() if name != "traceparent"} == {
+        "host": "localhost",
+        "content-type": "text/plain",
+        "content-length": "4",
+        "meshq-message-id": f"{call_id}-callback",
+        "meshq-attempt": "1",
+        "meshq-durable": "1",
+        "meshq-topic": "checkout.v1",
+        "meshq-caller-claimed" if user else "meshq-caller": "orders",
+        "meshq-request-id": call_id,
+        "meshq-request-status": "done",
+        "meshq-request-code": "201",
+    }
+    assert ((await checkout.result(call_id)).body, await harness.depth(RESULTS)) == (b"made", (0, 1))
+    callback.respond()
+    assert (await harness.depth(RESULTS), len(checkout.broker.published)) == ((0, 0), 1)
+    assert await checkout.metric("meshq_forged_replies_total") == 0
 
 
 @pytest.mark.parametrize(
-    ("method", "status", "kept"), [("HEAD", 200, True), ("GET", 304, True), ("GET", 200, False), ("POST", 201, False)]
-)
-def test_a_length_without_a_body_is_kept(method: str, status: int, kept: bool) -> None:
-    answer = HttpResponse(status, [(b"Content-Length", b"99")])
-    (result,) = decode(results.done(ASKED._replace(method=method), answer, WHO))
-    assert isinstance(result, Response)
-    assert result.headers == ([(b"Content-Length", b"99")] if kept else [])
-
-
-@pytest.mark.parametrize(("said", "retryable"), [(None, False), (True, True), (False, False)])
-def test_an_error_of_the_mesh_is_the_result(said: bool | None, retryable: bool) -> None:
-    problem = Problem(Code.BAD_GATEWAY, "over the limit", said)
-    (result,) = decode(results.done(ASKED, problem, WHO))
-    assert result == Fault("m1", Code.BAD_GATEWAY, "over the limit", retryable, WHO, "", b"/done")
-
-
-def test_a_dead_request_has_the_apps_last_answer_and_why() -> None:
-    why = Bury(dead.REJECTED, "the app answered 422: the message is wrong", HttpResponse(422, [(b"A", b"b")], b"no"))
-    (result,) = decode(results.failed(ASKED, why, WHO))
-    assert result == Response("m1", 422, [(b"A", b"b")], b"no", WHO, 3, "rejected", b"/done")
-
-
-@pytest.mark.parametrize(
-    ("reason", "code"),
+    "forged",
     [
-        (dead.DEADLINE, Code.DEADLINE),
-        (dead.KEY_REUSED, Code.KEY_REUSED),
-        (dead.NO_SUCH_VERSION, Code.NO_SUCH_VERSION),
-        (dead.ATTEMPTS, Code.BAD_GATEWAY),
-        (dead.UNDECODABLE, Code.BAD_GATEWAY),
+        RESULT,
+        RESULT._replace(served_by="evil/1.0.0/evil-1"),
+        RESULT._replace(callback=b"/admin"),
+        Fault("", Code.BAD_GATEWAY, "", False, RESULT.served_by, callback=RESULT.callback),
     ],
+    ids=["claims the called service", "names itself", "other callback", "error"],
 )
-def test_a_dead_request_that_the_app_did_not_answer_has_an_error(reason: str, code: Code) -> None:
-    (result,) = decode(results.failed(ASKED, Bury(reason, "why"), WHO))
-    assert result == Fault("m1", code, "why", False, WHO, reason, b"/done")
+async def test_result_from_another_broker_user_than_the_called_service_is_dropped(
+    harness: Harness, forged: Response | Fault
+) -> None:
+    orders, checkout = await start(harness)
+    call_id = await checkout.send("orders", headers=CALLBACK)
+    request = await orders.app.next_request()
+
+    await publish(harness, "evil", forged._replace(id=call_id))
+
+    assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
+    assert (await checkout.result(call_id)).status == 202
+    assert await checkout.metric("meshq_forged_replies_total") == 1
+    request.respond(200, b"genuine")
+    assert (await checkout.app.next_request()).body == b"genuine"
+
+
+@pytest.mark.parametrize("user", ["", "guest"], ids=["own broker users", "shared broker user"])
+async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness, user: str) -> None:
+    _, checkout = await start(harness, user)
+
+    await publish(harness, user or "orders", RESULT._replace(id="0" * 48))
+
+    assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
+    assert (await checkout.result("0" * 48)).status == 404
+    assert await checkout.metric("meshq_forged_replies_total") == 1
+
+
+@pytest.mark.parametrize("headers", [CALLBACK, {}])
+async def test_result_with_unproven_callback_is_stored_but_not_posted(harness: Harness, headers: Any) -> None:
+    """After a change of the broker password, the ids of all earlier calls are unproven too."""
+    _, checkout = await start(harness)
+    call_id = await checkout.send("orders", headers=headers)
+
+    await publish(harness, "orders", RESULT._replace(id=call_id, callback=b"/admin"))
+
+    assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
+    assert (await checkout.result(call_id)).status == 201
+
+
+async def test_request_from_another_service_in_results_queue_is_dead_lettered(harness: Harness) -> None:
+    _, checkout = await start(harness)
+
+    await publish(harness, "orders", Request("m1", "POST", b"/admin", [], b"", "checkout", accepted_ms=1))
+
+    assert [letter["reason"] for letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
+    assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
+
+
+# --- storage ----------------------------------------------------------------------------------------------------------
+
+
+async def test_results_stay_unacknowledged_until_store_is_available(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+
+    with harness.faults.outage("store", checkout):
+        sent = [await checkout.send("orders"), await checkout.send("orders", headers=CALLBACK)]
+        await asyncio.sleep(9.5)
+        assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 2), [])
+    await asyncio.sleep(1)
+
+    assert [(await checkout.result(call_id)).status for call_id in sent] == [201, 201]
+    assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 1), 1)
+
+
+async def test_drain_waits_for_result_being_stored_and_leaves_its_callback_to_another_instance(
+    harness: Harness,
+) -> None:
+    orders, checkout = await start(harness)
+    call_id = await checkout.send("orders", headers=CALLBACK)
+    request = await orders.app.next_request()
+    with harness.faults.latency("store", 1, checkout):
+        request.respond(201)
+        await harness.settle()
+
+    await checkout.api("POST /v1/self/drain")
+    began = harness.now
+    assert (await checkout.request("GET /v1/self/drain/wait")).status == 200
+    assert (round(harness.now - began), await harness.depth(RESULTS)) == (1, (0, 0))
+
+    other = await harness.start("checkout")
+    callback = await other.app.next_request()
+    assert (callback.headers["Meshq-Request-Id"], callback.attempt, checkout.app.requests) == (call_id, 1, [])
+
+
+async def test_drain_requeues_results_after_two_seconds_of_store_outage(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+
+    with harness.faults.outage("store", checkout):
+        await checkout.send("orders", headers=CALLBACK)
+        assert await harness.depth(RESULTS) == (0, 1)
+        await checkout.api("POST /v1/self/drain")
+        began = harness.now
+        assert (await checkout.request("GET /v1/self/drain/wait")).status == 200
+        assert round(harness.now - began, 1) == 2
+    await asyncio.sleep(10)
+
+    assert (await harness.depth(RESULTS), checkout.app.requests) == ((1, 0), [])
+
+
+async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(harness: Harness) -> None:
+    _, checkout = await start(harness)
+    first, second = [await checkout.send("orders", headers=CALLBACK) for _ in range(2)]
+    harness.faults.outage("store", checkout, method="request")  # only the result with the unproven callback needs it
+    await publish(harness, "orders", RESULT._replace(id=first, callback=b""), RESULT._replace(id=second))
+    callback = await checkout.app.next_request()
+
+    await checkout.api("POST /v1/self/drain")
+    await asyncio.sleep(3)
+    assert await harness.depth(RESULTS) == (0, 1)
+    callback.respond()
+
+    assert await harness.depth(RESULTS) == (1, 0)
+
+
+# --- callbacks --------------------------------------------------------------------------------------------------------
+
+
+async def test_callback_reports_dead_lettered_call(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(422, b"invalid")
+    trace = f"00-{'1' * 32}-{'2' * 16}-01"
+    call_id = await checkout.send("orders", headers={**CALLBACK, "traceparent": trace})
+
+    callback = await checkout.app.next_request()
+
+    assert (callback.id, callback.body, callback.headers["traceparent"]) == (f"{call_id}-failed", b"invalid", trace)
+    reported = [callback.headers[f"Meshq-Request-{name}"] for name in ("Status", "Reason", "Code")]
+    assert reported == ["failed", "rejected", "422"]
+
+
+@pytest.mark.parametrize("user", ["", "guest"], ids=["own broker users", "shared broker user"])
+async def test_callback_is_retried_then_dead_lettered(harness: Harness, user: str) -> None:
+    orders, checkout = await start(harness, user, MESHQ_RETRY="3:1s")
+    orders.app.respond_with(201)
+    call_id = await checkout.send("orders", headers=CALLBACK)
+
+    for attempt in (1, 2, 3):
+        callback = await checkout.app.next_request()
+        assert (callback.attempt, callback.headers["Meshq-Request-Id"]) == (attempt, call_id)
+        assert callback.headers["Meshq-Caller-Claimed" if user else "Meshq-Caller"] == "orders"
+        callback.respond(503)
+
+    (letter,) = await harness.dead_letters("checkout.v1")
+    assert (letter["id"], letter["reason"], letter["queue"]) == (f"{call_id}-callback", "attempts", RESULTS)
+    assert (await harness.depth(RESULTS), (await checkout.result(call_id)).status) == ((0, 0), 201)
+
+
+async def test_paused_instance_stores_result_and_delays_callback_without_counting_attempts(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+    await checkout.api("POST /v1/self/pause", json={})
+    call_id = await checkout.send("orders", headers=CALLBACK)
+    began = harness.now
+
+    assert ((await checkout.result(call_id)).status, await harness.depth(RESULTS)) == (201, (0, 0))
+    await asyncio.sleep(6)
+    await checkout.api("POST /v1/self/resume")
+
+    callback = await checkout.app.next_request()
+    assert (callback.attempt, round(callback.received_at - began)) == (1, 10)
+
+
+async def test_refused_callback_is_republished_without_the_rest_of_its_batch(harness: Harness) -> None:
+    _, checkout = await start(harness)
+    first, second = await checkout.send("orders", headers=CALLBACK), await checkout.send("orders")
+    checkout.app.stop()
+
+    await publish(harness, "orders", RESULT._replace(id=first), RESULT._replace(id=second, callback=b""))
+    assert await harness.depth(RESULTS) == (0, 0)
+    await checkout.app.start()
+
+    callback = await checkout.app.next_request()
+    assert (callback.headers["Meshq-Request-Id"], callback.attempt) == (first, 1)
+    assert checkout.store.calls.count("completed") == 2
+
+
+@pytest.mark.parametrize("moment", ["while storing", "during callback", "before response"])
+async def test_callback_is_posted_once_if_connection_is_lost(harness: Harness, moment: str) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+    checkout.app.respond_with(200, after=2)
+    harness.faults.latency("store", 1, checkout)
+    await checkout.send("orders", headers=CALLBACK)
+
+    await asyncio.sleep(0.5 if moment == "while storing" else 1.5)
+    with harness.faults.outage("broker", checkout):
+        await asyncio.sleep(2 if moment == "before response" else 0)
+    await asyncio.sleep(10)
+
+    assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 0), 1)
+
+
+async def test_result_stored_during_broker_outage_is_not_stored_again(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+    harness.faults.latency("store", 1, checkout)
+    await checkout.send("orders")
+    assert await harness.depth(RESULTS) == (0, 1)
+
+    with harness.faults.outage("broker", checkout):
+        await asyncio.sleep(2)
+
+    assert (await harness.depth(RESULTS), checkout.store.calls.count("completed")) == ((0, 0), 1)

@@ -1,0 +1,428 @@
+"""Requests with an Idempotency-Key are processed once, across instances and store outages."""
+
+import asyncio
+from base64 import b64encode
+from typing import Any
+
+import pytest
+
+from tests.support.harness import Harness, Pod, Response
+
+WORK = "meshq.orders.v1.work"
+KEY = {"Idempotency-Key": "k-1"}
+
+
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    return await harness.start("orders", **settings), await harness.start_client("checkout")
+
+
+def pay(caller: Pod, operation: str = "POST /pay", body: bytes = b"5 EUR", **headers: str) -> "asyncio.Task[Response]":
+    return caller.call("orders", operation, body=body, headers={**KEY, "Meshq-Timeout": "5m", **headers})
+
+
+async def pay_durably(caller: Pod, operation: str = "POST /pay", body: bytes = b"5 EUR", **headers: str) -> str:
+    return await caller.send("orders", operation, body=body, headers={**KEY, **headers})
+
+
+async def switch_instance(harness: Harness, orders: Pod, **settings: str) -> Pod:
+    """Send further calls to a new instance, which responds with 200. Running calls continue at the old one."""
+    await orders.api("POST /v1/self/pause", json={})
+    other = await harness.start("orders", **settings)
+    other.app.respond_with(200)
+    return other
+
+
+# --- deduplication ----------------------------------------------------------------------------------------------------
+
+
+async def test_duplicates_at_any_instance_wait_for_the_first_and_get_its_response(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    calls = [pay(checkout), pay(checkout)]
+    request = await orders.app.next_request()
+    other = await switch_instance(harness, orders)
+    calls.append(pay(checkout))
+    call_id = await pay_durably(checkout)
+    await asyncio.sleep(5)
+
+    request.respond(201, b"paid", headers={"X": "1"})
+    await asyncio.sleep(1)
+
+    for response in (*(call.result() for call in calls), await checkout.result(call_id), await pay(checkout)):
+        assert (response.status, response.body, response.headers["X"]) == (201, b"paid", "1")
+        assert response.headers["Meshq-Served-By"] == "orders/1.0.0/orders-1"
+    assert (orders.app.requests, other.app.requests, await harness.depth(WORK)) == ([request], [], (0, 0))
+    assert sum([await pod.metric("meshq_repeated_keys_total") for pod in (orders, other)]) == 4
+
+
+async def test_key_is_scoped_by_caller_method_and_path_and_ignored_for_get(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    cart, impostor = await harness.start_client("cart"), await harness.start_client("checkout", user="evil")
+    orders.app.respond_with(200)
+
+    for _ in range(2):
+        for caller in (checkout, cart, impostor):
+            await pay(caller)
+        for operation in ("PUT /pay", "POST /refund", "GET /pay"):
+            await pay(checkout, operation)
+        await pay(checkout, **{"Idempotency-Key": "k-2"})
+
+    assert [request.method for request in orders.app.requests[7:]] == ["GET"]
+
+
+async def test_each_subscription_processes_an_event_key_once(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_SUBSCRIBE="a:paid@1=/on/a,b:paid@1=/on/b")
+    orders.app.respond_with(200)
+
+    for _ in range(2):
+        await checkout.publish("paid", headers=KEY)
+        await harness.settle()
+
+    assert sorted(request.target for request in orders.app.requests) == ["/on/a", "/on/b"]
+    assert await harness.depth("meshq.orders.v1.on.a") == (0, 0)
+
+
+async def test_response_is_stored_for_24_hours(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+    await pay(checkout)
+
+    for seconds, processed in ((24 * 3600 - 60, 1), (60, 2)):
+        harness.clock.learn(harness.now_ms + 1000 * seconds)  # mesh time jumps, so no day of heartbeats is simulated
+        await asyncio.sleep(6)
+        await pay(checkout)
+        assert len(orders.app.requests) == processed
+
+
+async def test_waiting_duplicates_do_not_count_toward_concurrency(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    first, *_ = [await pay_durably(checkout) for _ in range(4)]
+    unrelated = await checkout.send("orders")
+
+    assert await harness.depth(WORK) == (0, 5)
+    assert [request.id for request in orders.app.requests] == [first, unrelated]
+
+
+@pytest.mark.parametrize("status", [401, 422, 500, None])
+async def test_failure_frees_key_for_the_next_request(harness: Harness, status: int | None) -> None:
+    orders, checkout = await start(harness, MESHQ_RETRY="1")
+    await pay_durably(checkout)
+    first = await orders.app.next_request()
+    duplicate = pay(checkout)
+    await asyncio.sleep(1)
+
+    if status is None:
+        first.reset()
+    else:
+        first.respond(status, headers={"Meshq-Again": "step-2"})
+
+    second = await orders.app.next_request()
+    assert second.received_at - first.received_at <= 2
+    assert second.headers.get("Meshq-Again") == (None if status is None else "step-2")
+    second.respond(201)
+    assert (await duplicate).status == 201
+
+
+async def test_retry_gets_response_of_duplicate_that_succeeded_meanwhile(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    sent = [await pay_durably(checkout) for _ in range(2)]
+    (await orders.app.next_request()).respond(500)
+
+    duplicate = await orders.app.next_request()
+    await asyncio.sleep(3)
+    duplicate.respond(200, b"paid")
+    await asyncio.sleep(1)
+
+    assert [request.id for request in orders.app.requests] == sent
+    assert [(await checkout.result(call_id)).body for call_id in sent] == [b"paid"] * 2
+
+
+@pytest.mark.parametrize("change", [{"body": b"6 EUR"}, {"operation": "POST /pay?twice"}])
+async def test_key_with_another_body_or_query_is_rejected(harness: Harness, change: dict[str, Any]) -> None:
+    orders, checkout = await start(harness)
+    first = pay(checkout)
+    request = await orders.app.next_request()
+    assert (await pay(checkout, **change)).error == "key-reused"
+    request.respond()
+    await first
+
+    call_id = await pay_durably(checkout, **change)
+
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["id"], letter["reason"], letter["attempts"]) == (call_id, "key-reused", 0)
+    assert ((await checkout.result(call_id)).error, orders.app.requests) == ("key-reused", [request])
+
+
+async def test_stored_response_is_returned_only_for_identical_credentials(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200, b"secret")
+    ann, guess, bob = (f"Basic {b64encode(login).decode()}" for login in (b"ann:right", b"ann:wrong", b"bob:right"))
+    await pay(checkout, Authorization=ann)
+
+    assert (await pay(checkout, Authorization=guess)).error == "answer-not-kept"
+    assert ((await pay(checkout, Authorization=ann)).body, len(orders.app.requests)) == (b"secret", 1)
+    assert ((await pay(checkout, Authorization=bob)).status, len(orders.app.requests)) == (200, 2)
+
+
+@pytest.mark.parametrize(
+    ("size", "first_error", "second_error"),
+    [(65_536, None, None), (65_537, None, "answer-not-kept"), (200_000, "bad-gateway", "answer-not-kept")],
+    ids=["stored", "too large to store", "over MESHQ_MAX_BODY"],
+)
+async def test_large_response_still_completes_its_key(
+    harness: Harness, size: int, first_error: str | None, second_error: str | None
+) -> None:
+    orders, checkout = await start(harness, MESHQ_MAX_BODY="128KiB")
+    orders.app.respond_with(201, bytes(size))
+
+    results = [await checkout.result(await pay_durably(checkout)) for _ in range(2)]
+
+    assert [result.error for result in results] == [first_error, second_error]
+    assert [result.headers["Meshq-Request-Status"] for result in results] == ["done", "done"]
+    assert (len(orders.app.requests), await harness.dead_letters("orders.v1")) == (1, [])
+
+
+async def test_error_response_over_max_body_frees_key_and_is_retried(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_MAX_BODY="128KiB")
+    await pay_durably(checkout)
+    (await orders.app.next_request()).respond(503, bytes(200_000))
+    assert (await orders.app.next_request()).attempt == 2
+
+
+async def test_unreadable_stored_response_is_not_processed_again(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+    done = harness.store.done
+    monkeypatch.setattr(harness.store, "done", lambda key, owner, _, *more: done(key, owner, b"newer format", *more))
+    await pay(checkout)
+
+    assert ((await pay(checkout)).error, len(orders.app.requests)) == ("answer-not-kept", 1)
+
+
+async def test_response_is_stored_before_call_is_settled(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    call_id = await pay_durably(checkout)
+    request = await orders.app.next_request()
+
+    harness.faults.latency("store", 2, orders)
+    request.respond(201)
+    await asyncio.sleep(1)
+    harness.faults.outage("broker", orders).end()
+    assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 1), 202)
+    await asyncio.sleep(1)
+
+    assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 0), 201)
+
+
+@pytest.mark.parametrize("seconds", [0.25, 1], ids=["while claiming", "at concurrency limit"])
+async def test_requeued_call_frees_its_claim(harness: Harness, seconds: float) -> None:
+    orders, checkout = await start(harness)
+    with harness.faults.latency("store", 1, orders):
+        call_id = await pay_durably(checkout)
+        await asyncio.sleep(1.5)  # the cancellation check is over, and the claim is under way
+    for _ in range(3):
+        await checkout.send("orders")
+    await asyncio.sleep(seconds)
+
+    other = await switch_instance(harness, orders)
+    await asyncio.sleep(2)
+
+    assert ([request.id for request in other.app.requests], len(orders.app.requests)) == ([call_id], 3)
+
+
+async def test_pause_requeues_duplicate_that_waits_for_the_first(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    _, duplicate = [await pay_durably(checkout) for _ in range(2)]
+    first = await orders.app.next_request()
+
+    await orders.api("POST /v1/self/pause", json={})
+    assert await harness.depth(WORK) == (1, 1)
+    first.respond(400)
+    await asyncio.sleep(2)
+    await orders.api("POST /v1/self/resume")
+
+    assert (await harness.depth(WORK), [request.id for request in orders.app.in_flight]) == ((0, 1), [duplicate])
+
+
+# --- the lease of a claim ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("app_timeout", [5, 100])
+async def test_unrenewed_claim_lasts_for_app_timeout_plus_30_seconds(harness: Harness, app_timeout: int) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT=f"{app_timeout}s", MESHQ_RETRY="1")
+    await pay_durably(checkout)
+    request = await orders.app.next_request()
+    harness.faults.outage("store", orders)
+    await switch_instance(harness, orders)
+
+    # A request with another body does not take over a claim, so it shows whether the claim exists.
+    await asyncio.sleep(request.received_at + app_timeout + 29.5 - harness.now)
+    assert (await pay(checkout, body=b"6 EUR")).error == "key-reused"
+    await asyncio.sleep(1)
+    assert (await pay(checkout, body=b"6 EUR")).status == 200
+
+
+async def test_long_request_keeps_its_claim_through_a_store_outage(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5m")
+    await pay_durably(checkout)
+    request = await orders.app.next_request()
+    other = await switch_instance(harness, orders)
+    duplicate = await pay_durably(checkout)
+    await asyncio.sleep(1)
+
+    with harness.faults.outage("store"):
+        await asyncio.sleep(100)
+    await asyncio.sleep(20)
+    request.respond(201)
+    await asyncio.sleep(1)
+
+    assert (other.app.requests, (await checkout.result(duplicate)).status) == ([], 201)
+
+
+async def test_request_reply_duplicate_waits_for_one_lease_and_durable_duplicate_for_longer(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await pay_durably(checkout)
+    request = await orders.app.next_request()
+    other = await switch_instance(harness, orders, MESHQ_APP_TIMEOUT="5s")
+    durable, began = await pay_durably(checkout), harness.now
+
+    assert (await pay(checkout)).error == "unavailable"
+    assert 35 <= harness.now - began <= 36
+    await asyncio.sleep(10)
+    request.respond(201)
+    await asyncio.sleep(1)
+    assert (other.app.requests, (await checkout.result(durable)).status) == ([], 201)
+    assert await other.metric("meshq_retries_total") == 0
+
+
+async def test_claim_is_taken_over_after_15_seconds_without_renewal(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await pay_durably(checkout)
+    lost = await orders.app.next_request()
+    other = await switch_instance(harness, orders)
+    other.app.respond_with(200, b"second", after=2)
+    began = harness.now
+
+    with harness.faults.outage("store", orders):
+        duplicate = pay(checkout)
+        await harness.until(lambda: other.app.requests)
+    lost.respond(200, b"first")
+
+    assert 15 <= other.app.requests[0].received_at - began <= 16
+    assert [(await duplicate).body, (await pay(checkout)).body] == [b"second", b"second"]
+
+
+# --- store outages ----------------------------------------------------------------------------------------------------
+
+
+async def test_durable_call_and_its_ordering_key_wait_for_store_without_counting_attempts(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="5s")
+    orders.app.respond_with(200)
+
+    with harness.faults.outage("store", orders):
+        sent = [await pay_durably(checkout, **{"Meshq-Key": "a"})]
+        sent.append(await checkout.send("orders", headers={"Meshq-Key": "a"}))
+        await asyncio.sleep(40)
+        assert (orders.app.requests, await orders.metric("meshq_retries_total")) == ([], 0)
+    await asyncio.sleep(1)
+
+    assert [(request.id, request.attempt) for request in orders.app.requests] == [(sent[0], 1), (sent[1], 1)]
+
+
+async def test_request_reply_call_waits_three_seconds_for_store(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+    began = harness.now
+
+    with harness.faults.outage("store", orders):
+        assert ((await pay(checkout)).error, orders.app.requests) == ("unavailable", [])
+        assert 3 <= harness.now - began <= 4
+        call = pay(checkout)
+        await asyncio.sleep(2)
+
+    assert (await call).status == 200
+    assert await orders.metric("meshq_store_away_total") > 0
+
+
+async def test_claim_whose_confirmation_was_lost_is_freed_after_outage(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+    with harness.faults.latency("store", 1, orders):
+        call = pay(checkout)
+        await asyncio.sleep(0.5)
+    with harness.faults.outage("store", orders):
+        assert (await call).error == "unavailable"
+    began = harness.now
+
+    assert (await pay(checkout)).status == 200
+    assert harness.now - began < 1
+
+
+async def test_number_of_unconfirmed_claims_to_free_is_limited(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_DOUBTFUL", 3)
+    orders, checkout = await start(harness)
+    with harness.faults.outage("store", orders):
+        await asyncio.gather(*(pay(checkout) for _ in range(5)))
+        orders.store.calls.clear()
+
+    await asyncio.sleep(2)
+
+    assert orders.store.calls.count("free") == 3
+
+
+@pytest.mark.parametrize(("outage", "processed"), [(33, 1), (37, 2)])
+async def test_response_is_returned_during_store_outage_and_stored_within_the_lease(
+    harness: Harness, outage: int, processed: int
+) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")
+    call = pay(checkout)
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("store", orders):
+        request.respond(201)
+        assert ((await call).status, round(harness.now - request.received_at)) == (201, 0)
+        await asyncio.sleep(outage)
+    await asyncio.sleep(1)
+    orders.app.respond_with(201)
+    await pay(checkout)
+
+    assert len(orders.app.requests) == processed
+    assert [record.levelname for record in harness.logs].count("ERROR") == processed - 1
+
+
+@pytest.mark.parametrize(("outage", "stored"), [(0.5, True), (5, False)])
+async def test_shutdown_waits_one_second_to_store_a_response(harness: Harness, outage: float, stored: bool) -> None:
+    orders, checkout = await start(harness)
+    call = pay(checkout)
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("store", orders):
+        request.respond(201)
+        await call
+        shutdown = orders.terminate()
+        await asyncio.sleep(outage)
+        assert shutdown.done() is not stored
+    await shutdown
+
+    (await harness.start("orders")).app.respond_with(200)
+    assert (await pay(checkout)).status == (201 if stored else 200)
+
+
+@pytest.mark.parametrize(("method", "status"), [("once", 503), ("done", 200)])
+async def test_unexpected_store_error_is_logged_and_leaves_no_call_waiting(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, method: str, status: int
+) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+    error = RuntimeError("a bug in the store")
+
+    async def fail(*_: object) -> None:
+        raise error
+
+    monkeypatch.setattr(harness.store, method, fail)
+
+    assert (await pay(checkout)).status == status
+    harness.exceptions.remove(error)
