@@ -42,7 +42,7 @@ from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.drain import Drain
-from meshq_sidecar.inbound.capacity import Capacity, Easing, prefetch_of
+from meshq_sidecar.inbound.capacity import CALLS_AHEAD, Capacity, Easing, prefetch_of
 from meshq_sidecar.inbound.durable import DurableMessages
 from meshq_sidecar.inbound.ended_majors import EndedMajors
 from meshq_sidecar.inbound.handling import Common
@@ -218,7 +218,7 @@ class Sidecar:
             self._sender.journal,
             self._spans,
         )
-        self.calls = IncomingCalls(common, self._topics, prefetch_of(most, 0.0))
+        self.calls = IncomingCalls(common, self._topics, prefetch_of(most, 0.0, CALLS_AHEAD))
         self._results = Results(self._store, clock, metrics, settings.service, broker.secret, proves=self._proves)
         # The SDK says how many handlers it runs at once, so the pace need not be learned for it.
         pace = Pace(most, settings.app_timeout, first=most if self._client is None else FIRST)
