@@ -1,87 +1,72 @@
-"""How much an instance takes at once can change at any time; what was fetched goes back only where it must, and burns no attempt."""
+"""An instance's capacity: the concurrency limit, the prefetch, and how both follow the application."""
 
 import asyncio
-from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.core import topology
-from meshq.core.http import HttpResponse
-from meshq.core.message import Request, Response, encode
-from meshq.ports import Publication
 from meshq.settings.rules import MAX_APP_TIMEOUT
-from meshq_sidecar.inbound.capacity import (
-    CALLS_AHEAD,
-    LONG,
-    MOST_PREFETCH,
-    Capacity,
-    longest_wait,
-    prefetch_of,
-    worth_it,
-)
-from meshq_sidecar.inbound.local_app import Gate, LocalApp
-from meshq_sidecar.inbound.received import CONSUMER_TIMEOUT, Intake, Source
-from tests.support.fakes.doubles import App, Counted, settle
-from tests.support.rigs.durable import OTHER, SENDER, WORK, Instance, World, story
-from tests.support.rigs.receiver import APP_TIMEOUT, TOPIC
-from tests.support.virtual_time import pass_time, until
+from meshq_sidecar.inbound.capacity import longest_wait, prefetch_of, worth_it
+from tests.support.harness import Harness, Pod
 
-CALLS = topology.call_queue(TOPIC)
-SENT = Request("m1", "GET", b"/a", [], None, SENDER, accepted_ms=1)
-MOST = 8
-DURABLE, WAITED = 64, 32
-"""The prefetch for each."""
+CALLS, WORK, RESULTS = "meshq.orders.v1.call", "meshq.orders.v1.work", "meshq.orders.results"
+KEY_QUEUE = topology.key_queue("orders.v1", topology.partition_of("k"))
+ORDERED = {"Meshq-Key": "k"}
 
 
-def send(world: World, count: int) -> None:
-    """So many durable messages and as many waited calls."""
+async def start(harness: Harness, concurrency: int, **settings: str) -> tuple[Pod, Pod]:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY=str(concurrency), **settings)
+    return orders, await harness.start_client("checkout")
+
+
+async def start_fast(harness: Harness, concurrency: int, **settings: str) -> tuple[Pod, Pod]:
+    """Like `start`, but the sidecar has already measured that the application is fast."""
+    orders, checkout = await start(harness, concurrency, **settings)
+    call = checkout.call("orders")
+    (await orders.app.next_request()).respond()
+    await call
+    await asyncio.sleep(1.1)
+    orders.app.requests.clear()
+    return orders, checkout
+
+
+async def fill_queues(harness: Harness, caller: Pod, count: int) -> None:
+    """Make `count` durable calls and as many request-reply calls."""
     for number in range(count):
-        world.send(SENT._replace(id=f"d{number}"))
-        made = SENT._replace(id=f"w{number}", accepted_ms=None)
-        world.send(made, key=topology.call_key(TOPIC), reply_to="nobody.i.1")
+        await caller.send("orders", f"POST /durable/{number}")
+        caller.call("orders", f"POST /request-reply/{number}", headers={"Meshq-Timeout": "5m"})
+    await harness.settle()
 
 
-async def with_calls(world: World, count: int) -> Instance:
-    world.one.calls.resume()
-    send(world, count)
-    await world.one.asked(MOST)
-    return world.one
+async def fetched(harness: Harness) -> tuple[int, int]:
+    """Return the numbers of unacknowledged durable calls and request-reply calls."""
+    return (await harness.depth(WORK)).in_flight, (await harness.depth(CALLS)).in_flight
 
 
-async def handed_out(world: World) -> tuple[int | None, int | None]:
-    """(durable, waited)"""
-    return (await world.ready())[1], (await world.ready(CALLS))[1]
+async def set_capacity(pod: Pod, capacity: int | None) -> None:
+    assert (await pod.api("PATCH /v1/self", json={"capacity": capacity})).status == 200
 
 
-def tell(test: Any) -> None:
-    """To an instance whose app is known to be quick."""
-
-    async def inside(world: World) -> None:
-        seen(world, 0.01)
-        await test(world)
-
-    story(inside, concurrency=MOST, prefetch=MOST)
+async def requeued(pod: Pod) -> float:
+    return await pod.metric("meshq_given_back_total", reason="not-ready")
 
 
-def seen(world: World, seconds: float) -> None:
-    """The app ended a message in this time."""
-    world.one.receiver.local.counts.took(TOPIC, seconds)
-    world.one.receiver.capacity.look()
+def respond_to_all(pod: Pod) -> None:
+    pod.app.respond_with(200)
+    for request in pod.app.in_flight:
+        request.respond()
 
 
-# --- the figures ------------------------------------------------------------------------------------------------------------------
+# --- the formulas -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("capacity", "seconds", "prefetch"),
+    ("capacity", "service_time", "prefetch"),
     [
         (0, 0.01, 0),
         (1, 0.01, 8),
-        (16, 0.01, 128),
         (62, 0.01, 496),
-        (63, 0.01, MOST_PREFETCH),
-        (900, 0.01, 500),
+        (63, 0.01, 500),
         (16, None, 16),
         (16, 0.0, 128),
         (16, 0.5, 48),
@@ -89,20 +74,18 @@ def seen(world: World, seconds: float) -> None:
         (16, 4.0, 20),
         (16, 17.0, 16),
         (1, 1.1, 1),
-        (1, 600.0, 1),
     ],
 )
-def test_what_is_fetched_for_a_capacity_and_an_app_that_takes_so_long(
-    capacity: int, seconds: float | None, prefetch: int
+def test_prefetch_adds_one_second_of_work_to_the_capacity(
+    capacity: int, service_time: float | None, prefetch: int
 ) -> None:
-    assert prefetch_of(capacity, seconds) == prefetch
+    assert prefetch_of(capacity, service_time) == prefetch
 
 
 @pytest.mark.parametrize(
-    ("now", "wanted", "seconds", "worth"),
+    ("current", "wanted", "service_time", "resubscribes"),
     [
         (64, 64, 0.1, False),
-        (64, 60, 0.1, False),
         (64, 33, 0.1, False),
         (64, 32, 0.1, True),
         (64, 0, 0.1, True),
@@ -111,387 +94,274 @@ def test_what_is_fetched_for_a_capacity_and_an_app_that_takes_so_long(
         (4, 8, 0.1, True),
         (36, 64, 0.1, True),
         (36, 60, 0.1, False),
-        (17, 16, LONG, True),
-        (16, 17, LONG, False),
+        (17, 16, 9.9, False),
+        (17, 16, 10.0, True),
+        (16, 17, 10.0, False),
     ],
 )
-def test_when_another_prefetch_is_worth_a_subscription(now: int, wanted: int, seconds: float, worth: bool) -> None:
-    assert worth_it(now, wanted, 64, seconds) is worth
+def test_consumer_resubscribes_only_for_a_significant_prefetch_change(
+    current: int, wanted: int, service_time: float, resubscribes: bool
+) -> None:
+    assert worth_it(current, wanted, 64, service_time) is resubscribes
 
 
 @pytest.mark.parametrize("app_timeout", [1.0, 60.0, MAX_APP_TIMEOUT])
-def test_what_starts_at_the_last_moment_is_settled_before_the_broker_takes_it_back(app_timeout: float) -> None:
-    assert 60 <= longest_wait(app_timeout) <= CONSUMER_TIMEOUT - app_timeout - 60
-
-
-class Told:
-    """Whoever fetches."""
-
-    def __init__(self) -> None:
-        self.told: list[int] = []
-
-    def set_prefetch(self, prefetch: int) -> None:
-        self.told.append(prefetch)
-
-    def follow_intake(self) -> None: ...
-    def give_back(self, before: float) -> None: ...
-
-
-def local(limit: int) -> LocalApp:
-    return LocalApp(App(), ManualClock(), Counted(), limit, 60.0)
-
-
-def test_a_capacity_that_swings_is_left_to_the_gate() -> None:
-    app, inbound, work = local(16), Told(), Told()
-    capacity = Capacity(app, inbound, work, 16, ManualClock(), Intake(64 * 2**20, 1))
-    app.counts.took(TOPIC, 0.01)
-    capacity.look()
-    assert (inbound.told, work.told.pop()) == ([], 128)
-    for wanted in (15, 12, 9, 12, 15):
-        capacity.set(wanted)
-        assert capacity.now == wanted
-    assert inbound.told == work.told == []
-    for wanted in (8, 4, 7, 8, 16, -3, 99):
-        capacity.set(wanted)
-    assert capacity.now == 16
-    assert inbound.told == [32, 16, 32, 64, 0, 64]
-    assert work.told == [2 * each for each in inbound.told]
-
-
-def test_an_app_gets_what_it_serves_and_what_it_wants_whichever_is_less() -> None:
-    app = local(16)
-    gate, capacity = app.gate, Capacity(app, Told(), Told(), 16, ManualClock(), Intake(64 * 2**20, 1))
-
-    def let_in() -> int:
-        while gate.free:
-            gate.enter()
-        begun, gate.in_flight = gate.in_flight, 0
-        return begun
-
-    capacity.serve(2)
-    assert let_in() == 2
-    capacity.set(1)
-    assert let_in() == 1
-    capacity.set(8)
-    capacity.serve(None)
-    assert let_in() == 8
-
-
-def test_the_gate_lets_in_as_many_as_its_limit_is_now() -> None:
-    gate, began = Gate(1), list[int]()
-
-    def pull() -> bool:
-        gate.enter()
-        began.append(len(began))
-        return True
-
-    gate.pull(pull, ["always one"])
-    gate.fill()
-    gate.set_limit(3)
-    assert len(began) == 3, "at once"
-    gate.set_limit(1)
-    for left in (2, 1):
-        gate.leave()
-        gate.fill()
-        assert (gate.in_flight, gate.free) == (left, False)
-    gate.leave()
-    gate.fill()
-    assert (gate.in_flight, len(began)) == (1, 4)
-    gate.set_limit(0)
-    gate.leave()
-    gate.fill()
-    assert (gate.in_flight, gate.free) == (0, False)
-
-
-# --- how long the app takes ---------------------------------------------------------------------------------------------------------
-
-
-def test_only_what_may_begin_is_fetched_of_durable_messages_until_the_app_is_known_to_be_quick_and_again_when_it_takes_long() -> (
-    None
-):
-    async def test(world: World) -> None:
-        one = await with_calls(world, 100)
-        assert await handed_out(world) == (MOST, WAITED), "calls are taken to be quick"
-        seen(world, 0.01)
-        assert await handed_out(world) == (MOST + DURABLE, WAITED), "what was fetched before is kept"
-        await pass_time(LONG)  # in which it ends none
-        one.receiver.capacity.look()
-        assert await handed_out(world) == (2 * MOST, 2 * MOST)
-        assert {asked.headers["Meshq-Attempt"] for asked in one.app.asked} == {"1"}
-
-    story(test, concurrency=MOST, prefetch=MOST)
-
+def test_message_that_starts_after_the_longest_wait_ends_before_the_consumer_timeout(app_timeout: float) -> None:
+    assert 60 <= longest_wait(app_timeout) <= 30 * 60 - app_timeout - 60
 
-def test_an_app_that_takes_long_is_not_taken_for_quick_while_it_ends_nothing() -> None:
-    """Calls would be fetched and given back again and again, and wait here while others are idle."""
-    app, inbound, clock = local(2), Told(), ManualClock()
-    capacity = Capacity(app, inbound, Told(), 2, clock, Intake(64 * 2**20, 1))
-    app.gate.enter()
-    for _ in range(3):
-        app.counts.took(TOPIC, 2 * LONG)
-        for _ in range(int(2 * LONG)):
-            capacity.look()
-            clock.advance(1)
-    assert inbound.told == [2]
-
-
-@pytest.mark.parametrize(("ended", "prefetch"), [(2 * MOST, DURABLE), (1, MOST)])
-def test_an_app_that_ends_many_at_once_is_known_to_be_quick_before_a_second_is_over(ended: int, prefetch: int) -> None:
-    async def test(world: World) -> None:
-        app, work = local(MOST), Told()
-        capacity = Capacity(app, Told(), work, MOST, ManualClock(), Intake(64 * 2**20, 1))
-        app.gate.enter()
-        watching = asyncio.get_running_loop().create_task(capacity.watch())
-        for _ in range(ended):
-            app.counts.took(TOPIC, 0.001)
-        await pass_time(0.2)
-        assert [MOST, *work.told][-1] == prefetch
-        watching.cancel()
-
-    story(test)
-
-
-def test_time_without_messages_says_nothing_of_how_long_the_app_takes() -> None:
-    async def test(world: World) -> None:
-        one = world.one
-        watching = asyncio.get_running_loop().create_task(one.receiver.capacity.watch())
-        await pass_time(500)
-        world.one.calls.resume()
-        send(world, 60)
-        await one.asked(MOST)
-        await pass_time(1.5)
-        fetched = 2 * prefetch_of(MOST, 1.0)  # what was kept, and what was fetched since
-        assert await handed_out(world) == (fetched, fetched)
-        watching.cancel()
-
-    tell(test)
-
-
-def test_what_waits_for_long_jobs_goes_to_others_before_the_broker_takes_it_back() -> None:
-    """Two queues, and room at the app for one message."""
-
-    async def test(world: World) -> None:
-        one, other = world.one, topology.work_queue("orders.v1")
-        one.work.queues.add(Source(other, TOPIC))
-        await one.client.declare(topology.service("orders.v1"))
-        world.send(SENT)
-        await one.asked(1)
-        world.send(SENT._replace(id="m2"), key=topology.work_key("orders.v1"))
-        assert await world.ready(other) == (0, 1)
-        await pass_time(longest_wait(APP_TIMEOUT) - 1)
-        one.receiver.capacity.look()
-        assert one.metrics.events["given_back:not-ready"] == 0
-        await pass_time(2)
-        one.receiver.capacity.look()
-        assert one.metrics.events["given_back:not-ready"] == 1
-        one.app.asked[0].ok()
-        await one.asked(2)
-        assert (one.idents(), one.app.asked[1].headers["Meshq-Attempt"]) == (["m1", "m2"], "1")
-
-    story(test, concurrency=1, prefetch=1)
-
-
-def test_a_key_whose_messages_take_long_goes_back_in_order() -> None:
-    async def test(world: World) -> None:
-        one, queue = world.one, topology.key_queue(TOPIC, topology.partition_of("k"))
-        one.work.queues.add(Source(queue, TOPIC, ordered=True))
-        for number in range(4):
-            world.send(SENT._replace(id=f"k{number}", key="k"))
-        first = await one.next()
-        await pass_time(longest_wait(APP_TIMEOUT) + 1)
-        one.receiver.capacity.look()
-        first.ok()
-        for number in range(1, 4):
-            asked = await one.next()
-            assert asked.headers["Meshq-Message-Id"] == f"k{number}"
-            assert one.work.in_flight == 1
-            asked.ok()
-        assert one.metrics.events["given_back:not-ready"] == 3
-        await world.nothing_left(queue)
-
-    story(test, concurrency=2)
-
-
-# --- lower ------------------------------------------------------------------------------------------------------------------------
-
-
-def test_a_little_less_gives_nothing_back() -> None:
-    async def test(world: World) -> None:
-        one = await with_calls(world, 100)
-        assert await handed_out(world) == (DURABLE, WAITED)
-        one.receiver.capacity.set(5)
-        assert await handed_out(world) == (DURABLE, WAITED)
-        for asked in one.app.asked[:3]:
-            asked.ok()
-        await one.asked(MOST)
-        one.app.asked[3].ok()
-        await one.asked(MOST + 1)
-        assert one.metrics.events["given_back:not-ready"] == 0
-
-    tell(test)
-
-
-def test_much_less_gives_back_what_came_last_and_fetches_less() -> None:
-    async def test(world: World) -> None:
-        one = await with_calls(world, 100)
-        one.receiver.capacity.set(2)
-        given_back = DURABLE - prefetch_of(2, 0.01) + WAITED - prefetch_of(2, 0.01, CALLS_AHEAD)
-        assert one.metrics.events["given_back:not-ready"] == given_back, "and not all of it"
-        durable, waited = await handed_out(world)
-        assert durable is not None
-        assert waited is not None
-        assert durable <= 2 * prefetch_of(2, 0.01)
-        assert waited <= 2 * prefetch_of(2, 0.01, CALLS_AHEAD)
-        began = len(one.app.asked)
-        for asked in list(one.app.asked):
-            asked.ok()
-        await settle()
-        running = len(one.app.asked) - began
-        assert (running, one.work.in_flight + one.calls.in_flight) == (2, 2)
-        one.receiver.capacity.set(MOST)
-        await one.asked(began + MOST)
-        assert one.metrics.events["given_back:not-ready"] == given_back, "more takes nothing back"
-
-    tell(test)
-
-
-def test_what_goes_back_is_handled_by_another_with_its_first_attempt_and_nothing_is_handled_twice() -> None:
-    async def test(world: World) -> None:
-        one = await with_calls(world, 20)
-        one.receiver.capacity.set(1)
-        two = world.instance(OTHER, concurrency=100)
-        await two.open()
-        two.calls.resume()
-        await settle()
-        for _ in range(200):
-            for asked in one.app.asked[:] + two.app.asked[:]:
-                asked.ok()
-            await settle()
-            if len(one.app.asked) + len(two.app.asked) == 40:
-                break
-        idents = one.idents() + two.idents()
-        assert sorted(idents) == sorted(f"{kind}{number}" for kind in "dw" for number in range(20))
-        assert {asked.headers["Meshq-Attempt"] for asked in one.app.asked + two.app.asked} == {"1"}
-        assert len(two.app.asked) > 0
-
-    tell(test)
-
-
-def test_an_ordered_queue_keeps_what_nobody_else_could_take() -> None:
-    async def test(world: World) -> None:
-        queue = topology.key_queue(TOPIC, topology.partition_of("k"))
-        world.one.work.queues.add(Source(queue, TOPIC, ordered=True))
-        for number in range(20):
-            world.send(SENT._replace(id=f"k{number}", key="k"))
-        await world.one.asked(1)
-        world.one.receiver.capacity.set(1)
-        assert await world.ready(queue) == (0, 20)
-        assert world.one.metrics.events["given_back:not-ready"] == 0
-        handled = []
-        for _ in range(20):
-            asked = await world.one.next()
-            handled.append(asked.headers["Meshq-Message-Id"])
-            asked.ok()
-        assert handled == [f"k{number}" for number in range(20)]
-
-    tell(test)
-
-
-# --- none -------------------------------------------------------------------------------------------------------------------------
-
-
-def test_with_none_nothing_is_consumed_and_what_runs_goes_on() -> None:
-    async def test(world: World) -> None:
-        one = await with_calls(world, 20)
-        one.receiver.capacity.set(0)
-        assert (one.work.queues.consuming, one.calls.consuming) == (0, False)
-        assert await handed_out(world) == (one.work.in_flight, one.calls.in_flight)
-        for asked in list(one.app.asked):
-            asked.ok()
-        await pass_time(60)
-        await one.asked(MOST)
-        assert await handed_out(world) == (0, 0)
-        one.work.queues.resume()
-        one.calls.resume()
-        assert (one.work.queues.consuming, one.calls.consuming) == (0, False), "ready it is, but it has no room"
-        one.receiver.capacity.set(3)
-        await until(lambda: len(one.app.asked) == MOST + 3)
-        assert {asked.headers["Meshq-Attempt"] for asked in one.app.asked} == {"1"}
-
-    tell(test)
-
-
-def test_a_capacity_opens_no_door_that_a_pause_has_closed() -> None:
-    async def test(world: World) -> None:
-        one = await with_calls(world, 10)
-        one.work.queues.pause()
-        one.calls.pause()
-        for capacity in (0, 8, 1, 8):
-            one.receiver.capacity.set(capacity)
-            assert (one.work.queues.consuming, one.calls.consuming) == (0, False)
-        one.receiver.capacity.set(0)
-        one.work.queues.resume()
-        one.calls.resume()
-        one.receiver.capacity.set(8)
-        assert (one.work.queues.consuming, one.calls.consuming) == (1, True)
-
-    tell(test)
-
-
-def test_a_result_is_stored_and_its_callback_comes_later() -> None:
-    async def test(world: World) -> None:
-        one, results = world.one, topology.results_queue("orders")
-        one.work.queues.add(Source(results, TOPIC, results=True))
-        one.receiver.capacity.set(0)
-        result = encode(Response("r1", 200, [], b"", "shop/1.0.0/i"))
-        world.publish(Publication(topology.REPLIES, "orders.results", result, "r1", "result"))
-        await until(lambda: one.receiver.results)
-        _, _, stored = one.receiver.results.pop()
-        stored(SENT._replace(id="r1-callback", method="POST", target=b"/told", caller="shop"))
-        await pass_time(30)
-        assert one.app.asked == []
-        one.receiver.capacity.set(1)
-        await until(lambda: one.app.asked)
-        (asked,) = await one.asked(1)
-        assert (asked.request.target, asked.headers["Meshq-Attempt"]) == (b"/told", "1")
-        asked.answer(HttpResponse(200, []))
-        await world.nothing_left(results)
-
-    tell(test)
-
-
-def test_callbacks_that_wait_for_room_when_there_is_none_any_more_do_not_hold_their_results() -> None:
-    async def test(world: World) -> None:
-        one, results = world.one, topology.results_queue("orders")
-        one.work.queues.add(Source(results, TOPIC, results=True))
-        for number in range(MOST):
-            world.send(SENT._replace(id=f"d{number}"))
-        await one.asked(MOST)
-        result = encode(Response("r1", 200, [], b"", "shop/1.0.0/i"))
-        world.publish(Publication(topology.REPLIES, "orders.results", result, "r1", "result"))
-        await until(lambda: one.receiver.results)
-        callback = SENT._replace(id="r1-callback", method="POST", target=b"/told", caller="shop")
-        one.receiver.results.pop()[2](callback)
-        one.receiver.capacity.set(0)
-        await until(lambda: one.receiver.results)
-        one.receiver.results.pop()[2](callback)
-        assert await world.ready(results) == (0, 0), "it waits in the broker, as a copy"
-
-    tell(test)
-
-
-@pytest.mark.parametrize("capacity", [0, 1, 4])
-def test_it_is_told_before_anything_was_consumed(capacity: int) -> None:
-    async def test(world: World) -> None:
-        world.one.work.queues.pause()
-        world.one.receiver.capacity.set(capacity)
-        send(world, 40)
-        world.one.work.queues.resume()
-        world.one.calls.resume()
-        await settle()
-        assert len(world.one.app.asked) == capacity
-        fetched = prefetch_of(capacity, 0.01)
-        assert await handed_out(world) == (fetched, prefetch_of(capacity, 0.01, CALLS_AHEAD))
-        assert (await world.ready(WORK))[0] == 40 - fetched
-
-    tell(test)
+
+# --- the measured service time ----------------------------------------------------------------------------------------
+
+
+async def test_only_request_reply_calls_are_prefetched_before_the_first_measurement(harness: Harness) -> None:
+    _, checkout = await start(harness, 2)
+
+    await fill_queues(harness, checkout, 10)
+
+    assert await fetched(harness) == (2, 8)
+
+
+async def test_prefetch_shrinks_while_the_app_completes_nothing_and_ignores_idle_time(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 2)
+    await asyncio.sleep(30)
+
+    await fill_queues(harness, checkout, 20)
+    assert await fetched(harness) == (16, 8)
+    # A new consumer has its own prefetch, in addition to as many messages that are kept from the old one.
+    await asyncio.sleep(1.5)
+    assert await fetched(harness) == (4 + 4, 8)
+    await asyncio.sleep(8)
+    assert await fetched(harness) == (2 + 2, 8)
+    await asyncio.sleep(1)
+    assert await fetched(harness) == (2 + 2, 2 + 2)
+
+    respond_to_all(orders)
+    await harness.until(lambda: len(orders.app.requests) == 40)
+    assert {request.attempt for request in orders.app.requests} == {1}
+
+
+async def test_slow_app_is_not_mistaken_for_a_fast_one_between_its_responses(harness: Harness) -> None:
+    """Otherwise calls would be prefetched and requeued repeatedly, and wait here while other instances are idle."""
+    orders, checkout = await start(harness, 1)
+    orders.app.respond_with(200, after=20)
+    for _ in range(10):
+        checkout.call("orders", headers={"Meshq-Timeout": "5m"})
+
+    await asyncio.sleep(65)
+
+    assert (await requeued(orders), await harness.depth(CALLS)) == (3, (6, 1))
+
+
+@pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 16), (3, 2)])
+async def test_first_measurement_comes_early_after_twice_the_concurrency_has_completed(
+    harness: Harness, completed: int, prefetched: int
+) -> None:
+    orders, checkout = await start(harness, 2)
+    for _ in range(25):
+        await checkout.send("orders")
+
+    for _ in range(completed):
+        (await orders.app.next_request()).respond()
+    await asyncio.sleep(0.1)
+
+    assert (await harness.depth(WORK)).in_flight == prefetched
+
+
+async def test_messages_that_wait_too_long_are_requeued_before_the_consumer_timeout(harness: Harness) -> None:
+    # With this timeout, a message may wait for (30 min - 20 min) / 2.
+    orders, checkout = await start(harness, 1, MESHQ_APP_TIMEOUT="20m", MESHQ_SERVES="1,2")
+    await checkout.send("orders@1")
+    await orders.app.next_request()
+    await checkout.send("orders@2")
+    checkout.call("orders@1", "POST /", headers={"Meshq-Timeout": "10m"})
+
+    await asyncio.sleep(299)
+    assert await requeued(orders) == 0
+    await asyncio.sleep(3)
+    assert await requeued(orders) == 2
+
+    respond_to_all(orders)
+    await asyncio.sleep(1)
+    assert [request.attempt for request in orders.app.requests] == [1, 1, 1]
+
+
+async def test_ordered_messages_that_wait_too_long_are_requeued_in_order(harness: Harness) -> None:
+    orders, checkout = await start(harness, 2, MESHQ_APP_TIMEOUT="20m", MESHQ_ORDERED="1")
+    ids = [await checkout.send("orders", headers=ORDERED) for _ in range(4)]
+    await asyncio.sleep(302)
+
+    for call_id in ids:
+        await harness.settle()
+        (request,) = orders.app.in_flight
+        assert request.id == call_id
+        request.respond()
+
+    assert (await requeued(orders), await harness.depth(KEY_QUEUE)) == (3, (0, 0))
+
+
+# --- PATCH /v1/self ---------------------------------------------------------------------------------------------------
+
+
+async def test_small_capacity_reduction_limits_the_concurrency_and_requeues_nothing(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 4)
+    await fill_queues(harness, checkout, 17)
+
+    await set_capacity(orders, 3)
+    assert (await fetched(harness), await requeued(orders)) == ((17, 16), 0)
+
+    for started in (4, 5):
+        orders.app.in_flight[0].respond()
+        await harness.settle()
+        assert (len(orders.app.requests), len(orders.app.in_flight)) == (started, 3)
+
+
+async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 4)
+    await fill_queues(harness, checkout, 16)
+    other = await harness.start("orders")
+    other.app.respond_with(200)
+
+    await set_capacity(orders, 1)
+    assert await requeued(orders) == (16 - 8) + (16 - 4)
+    for request in orders.app.in_flight:
+        request.respond()
+    await harness.settle()
+    assert len(orders.app.in_flight) == 1
+    await set_capacity(orders, None)
+    await harness.settle()
+    assert (len(orders.app.in_flight), await requeued(orders)) == (4, 20)
+
+    respond_to_all(orders)
+    assert await fetched(harness) == (0, 0)
+    requests = orders.app.requests + other.app.requests
+    assert len(requests) == len({request.target for request in requests}) == 32
+    assert {request.attempt for request in requests} == {1}
+    assert min(int(request.target.rpartition("/")[2]) for request in other.app.requests) == 4, "the oldest calls stay"
+
+
+async def test_capacity_reduction_keeps_the_messages_of_an_ordered_queue(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 4, MESHQ_ORDERED="1")
+    ids = [await checkout.send("orders", headers=ORDERED) for _ in range(12)]
+
+    await set_capacity(orders, 1)
+
+    assert (await harness.depth(KEY_QUEUE), await requeued(orders)) == ((0, 12), 0)
+    respond_to_all(orders)
+    await harness.settle()
+    assert [request.id for request in orders.app.requests] == ids
+
+
+async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 2)
+    await fill_queues(harness, checkout, 5)
+
+    await set_capacity(orders, 0)
+    assert sum(await fetched(harness)) == 2
+    for request in orders.app.in_flight:
+        request.respond()
+    await orders.api("POST /v1/self/pause", json={})
+    await orders.api("POST /v1/self/resume")
+    await asyncio.sleep(10)
+    assert (await fetched(harness), len(orders.app.requests)) == ((0, 0), 2)
+    assert await orders.metric("meshq_consumers") == 1, "only the results queue"
+
+    await set_capacity(orders, 1)
+    await harness.settle()
+    assert [request.attempt for request in orders.app.in_flight] == [1]
+
+
+@pytest.mark.parametrize("capacity", [0, 1, 2])
+async def test_capacity_that_is_set_during_a_pause_applies_after_it(harness: Harness, capacity: int) -> None:
+    orders, checkout = await start_fast(harness, 4)
+    await orders.api("POST /v1/self/pause", json={})
+    await fill_queues(harness, checkout, 17)
+
+    for value in (0, 4, capacity):
+        await set_capacity(orders, value)
+        assert await fetched(harness) == (0, 0)
+    await orders.api("POST /v1/self/resume")
+
+    assert (await fetched(harness), len(orders.app.requests)) == ((8 * capacity, 4 * capacity), capacity)
+
+
+async def test_capacity_above_the_configured_concurrency_is_rejected(harness: Harness) -> None:
+    orders, _ = await start(harness, 4)
+
+    response = await orders.api("PATCH /v1/self", json={"capacity": 5})
+
+    assert (response.error, "MESHQ_APP_CONCURRENCY" in response.json()["detail"]) == ("bad-request", True)
+    assert (await orders.status())["capacity"] == 4
+    await set_capacity(orders, 4)
+
+
+@pytest.mark.parametrize("result_arrives", ["before", "after"])
+async def test_capacity_zero_stores_results_and_defers_their_callbacks(harness: Harness, result_arrives: str) -> None:
+    orders, checkout = await start(harness, 1)
+    billing = await harness.start("billing")
+    checkout.call("orders")
+    running = await orders.app.next_request()
+    call_id = await orders.send("billing", headers={"Meshq-Callback": "/done"})
+    request = await billing.app.next_request()
+
+    if result_arrives == "before":
+        request.respond(201)
+        assert await harness.depth(RESULTS) == (0, 1)
+    await set_capacity(orders, 0)
+    if result_arrives == "after":
+        request.respond(201)
+    running.respond()
+
+    assert (await orders.result(call_id)).status == 201
+    assert await harness.depth(RESULTS) == (0, 0), "the callback waits in a delay queue"
+    await asyncio.sleep(12)
+    assert orders.app.requests == [running]
+    await set_capacity(orders, 1)
+    callback = await orders.app.next_request()
+    assert (callback.target, callback.attempt) == ("/done", 1)
+
+
+# --- a health probe that returns 429 ----------------------------------------------------------------------------------
+
+
+async def capacities_after_probes(harness: Harness, pod: Pod, status: int, count: int) -> list[int]:
+    pod.app.health_status = status
+    capacities = []
+    for _ in range(count):
+        pod.app.probes.clear()
+        await harness.until(lambda: pod.app.probes)
+        capacities.append((await pod.status())["capacity"])
+    return capacities
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "capacity", "reduced", "recovered"),
+    [
+        (8, None, [4, 2, 1, 1], [2, 3, 4, 5, 6, 7, 8, 8]),
+        (1600, None, [800], [900, 1000]),
+        (1600, 4, [2], [3, 4, 4]),
+        (8, 0, [0], [0]),
+    ],
+)
+async def test_probe_status_429_halves_the_capacity_and_good_probes_restore_it_in_steps(
+    harness: Harness, concurrency: int, capacity: int | None, reduced: list[int], recovered: list[int]
+) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY=str(concurrency), MESHQ_APP_HEALTH="/health")
+    await set_capacity(orders, capacity)
+
+    assert await capacities_after_probes(harness, orders, 429, len(reduced)) == reduced
+    assert await orders.is_ready()
+    assert await capacities_after_probes(harness, orders, 200, len(recovered)) == recovered
+
+
+async def test_reduced_capacity_limits_the_concurrency_and_is_probed_every_second(harness: Harness) -> None:
+    orders, checkout = await start(harness, 4, MESHQ_APP_HEALTH="/health")
+    await capacities_after_probes(harness, orders, 429, 1)
+    orders.app.health_status = 200
+
+    for _ in range(5):
+        checkout.call("orders")
+    await asyncio.sleep(8)
+
+    began = orders.app.probes[0].received_at
+    assert [round(request.received_at - began) for request in orders.app.requests] == [0, 0, 1, 2]
+    assert [round(probe.received_at - began) for probe in orders.app.probes] == [0, 1, 2, 7]

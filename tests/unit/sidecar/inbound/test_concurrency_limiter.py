@@ -1,105 +1,74 @@
-"""Room at the app: never more than the limit, and nobody is shut out."""
+"""The concurrency limit that request-reply calls and durable messages share."""
 
-from collections import Counter, deque
+from collections import deque
+from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from meshq_sidecar.inbound.local_app import Gate
-
-
-class Queue:
-    """Things that wait for room; those that begin go to `running`."""
-
-    def __init__(self, gate: Gate, name: str, running: list[str], waiting: int) -> None:
-        self.gate = gate
-        self.name = name
-        self.running = running
-        self.waiting = waiting
-        gate.pull(self.pull, self)
-
-    def __len__(self) -> int:
-        return self.waiting
-
-    def pull(self) -> bool:
-        assert self.waiting, "it is asked only while something waits"
-        self.waiting -= 1
-        self.gate.enter()
-        self.running.append(self.name)
-        return True
+from meshq.adapters.clock import ManualClock
+from meshq_sidecar.inbound.capacity import Capacity
+from meshq_sidecar.inbound.local_app import Gate, LocalApp
+from meshq_sidecar.inbound.received import Intake
+from tests.support.harness import Harness
 
 
-def end_one(gate: Gate, running: list[str]) -> None:
-    running.pop(0)
-    gate.leave()
-    gate.fill()
+async def test_free_slots_alternate_between_request_reply_and_durable_calls(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    checkout = await harness.start_client("checkout")
+    checkout.call("orders", "GET /first")
+    await orders.app.next_request()
+    for _ in range(5):
+        checkout.call("orders", "GET /request-reply")
+    for _ in range(3):
+        await checkout.send("orders", "POST /durable")
+
+    for _ in range(8):
+        await harness.settle()
+        (request,) = orders.app.in_flight
+        request.respond()
+    await harness.settle()
+
+    kinds = "".join(request.target[1] for request in orders.app.requests[1:])
+    assert kinds in ("rdrdrdrr", "drdrdrrr")
 
 
-def test_room_is_given_in_turn() -> None:
-    gate, running = Gate(3), list[str]()
-    for name, waiting in [("a", 100), ("b", 2), ("c", 100)]:
-        Queue(gate, name, running, waiting)
-    gate.fill()
-    assert running == ["a", "b", "c"]
-    began = list(running)
-    for _ in range(9):
-        end_one(gate, running)
-        began.append(running[-1])
-    assert began == ["a", "b", "c", "a", "b", "c", "a", "c", "a", "c", "a", "c"]
+@pytest.mark.parametrize(("connections", "capacity", "limit"), [(2, 8, 2), (2, 1, 1), (None, 8, 8)])
+def test_limit_is_the_lower_of_the_capacity_and_the_connections_that_the_app_serves(
+    connections: int | None, capacity: int, limit: int
+) -> None:
+    # Not on the harness: the sidecar learns the number of connections from the kernel's accept queue.
+    app = LocalApp(Mock(), ManualClock(), Mock(), 16, 60.0)
+    limiter = Capacity(app, Mock(), Mock(), 16, ManualClock(), Intake(2**26, 1))
+
+    limiter.serve(1)
+    limiter.set(capacity)
+    limiter.serve(connections)
+
+    while app.gate.free:
+        app.gate.enter()
+    assert app.gate.in_flight == limit
 
 
-def test_a_gate_with_nothing_behind_it() -> None:
-    gate = Gate(1)
-    gate.fill()
-    assert gate.free
-    gate.enter()
-    assert not gate.free
-    gate.fill()
-    gate.leave()
-    assert gate.free
+def test_gate_does_not_recurse_for_requests_that_end_immediately() -> None:
+    gate, waiting = Gate(1), deque(range(2000))
 
-
-def test_what_ends_as_soon_as_it_begins_does_not_nest() -> None:
-    """A thousand refused connections in a row must not be a thousand calls deep."""
-    gate, waiting, depth = Gate(1), deque(range(2000)), Counter[str]()
-
-    def pull() -> bool:
+    def start_and_end() -> bool:
         waiting.popleft()
-        depth["now"] += 1
-        depth["most"] = max(depth["most"], depth["now"])
         gate.enter()
         gate.leave()
         gate.fill()
-        depth["now"] -= 1
         return True
 
-    gate.pull(pull, waiting)
+    gate.pull(start_and_end, waiting)
     gate.fill()
-    assert (len(waiting), gate.in_flight, depth["most"]) == (0, 0, 1)
+
+    assert (len(waiting), gate.in_flight) == (0, 0)
 
 
-def test_one_that_fails_leaves_the_gate_usable() -> None:
+def test_gate_stays_usable_after_an_exception() -> None:
     gate = Gate(2)
+    gate.pull(Mock(side_effect=RuntimeError), ["waiting"])
 
-    def fails() -> bool:
-        raise RuntimeError("the test says so")
-
-    gate.pull(fails, ["one"])
-    with pytest.raises(RuntimeError):
-        gate.fill()
-    with pytest.raises(RuntimeError):
-        gate.fill()
-
-
-@given(st.integers(1, 5), st.lists(st.integers(0, 30), min_size=1, max_size=4), st.lists(st.booleans(), max_size=60))
-def test_it_is_full_whenever_something_waits_and_never_over(limit: int, amounts: list[int], steps: list[bool]) -> None:
-    gate, running = Gate(limit), list[str]()
-    queues = [Queue(gate, str(number), running, amount) for number, amount in enumerate(amounts)]
-    for ends in steps:
-        if ends and running:
-            end_one(gate, running)
-        else:
+    for _ in range(2):
+        with pytest.raises(RuntimeError):
             gate.fill()
-        assert gate.in_flight == len(running) <= limit
-        assert gate.in_flight == limit or not any(queue.waiting for queue in queues)

@@ -1,344 +1,456 @@
-"""The links that an app opened at its sidecar: which is asked, and when there is none."""
+"""The sidecar's end of the link: opening it, serving over it, health, and shutdown."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+import json
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.errors import Refused
-from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, header
-from meshq.core.sizes import Unread
+from meshq import Problem
+from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse
 from meshq.link import frames
-from meshq.link.connection import Link
-from meshq.link.frames import Hello, Pong
-from meshq.ports import Successor
-from meshq_sidecar.inbound.links import Links
-from meshq_sidecar.membership.health import Probed
-from tests.support.fakes.doubles import App
-from tests.support.fakes.exchange import OneExchange
-from tests.support.rigs.link_rig import GET, Joined, Outcomes, Raw, Served, ok
-from tests.support.virtual_time import run
+from meshq.link.connection import Link, LinkExchange
+from meshq.link.frames import Pong
+from tests.support.harness import Harness, Pod
 
-UPGRADE = [(b"Connection", b"keep-alive, Upgrade"), (b"Upgrade", b"Meshq-Link/1")]
+UPGRADE = {"Connection": "keep-alive, Upgrade", "Upgrade": "Meshq-Link/1"}
+API = [(b"Meshq-Api", b"1")]
+TOKEN = "secret-of-16-chars"
+SUBSCRIPTION = {"event": "paid", "path": "/paid"}
 
 
-class Opening(OneExchange):
-    """`GET /v1/link` by an app whose end is `other`."""
+class Worker:
+    """An application process with a link. By default it holds each request until the test responds."""
 
-    def __init__(self, other: asyncio.Protocol | None, headers: Headers) -> None:
-        super().__init__("GET", "/v1/link", headers)
-        self.joined: Joined | None = None
-        self._other = other
+    def __init__(self, handler: Callable[[LinkExchange], None] | None = None, **options: Any) -> None:
+        self.requests: list[LinkExchange] = []
+        self.health = Pong()
+        self.link = Link(handler or self.requests.append, health=lambda: self.health, **options)
 
-    def upgrade(self, protocol: str, successor: Successor) -> bool:
-        assert protocol == "meshq-link/1"
-        if self._other is None:
-            return False
-        self.joined = Joined(successor, self._other)
-        return True
+    async def connect(self, pod: Pod, headers: str = "") -> None:
+        reader, self.writer = await asyncio.open_connection("127.0.0.1", pod.port)
+        upgrade = "".join(f"{name}: {value}\r\n" for name, value in UPGRADE.items())
+        self.writer.write(f"GET /v1/link HTTP/1.1\r\nHost: localhost\r\n{upgrade}{headers}\r\n".encode())
+        assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 101 ")
+        hello = await reader.read(1024)
+        self.writer.transport.set_protocol(self.link)
+        self.link.connection_made(self.writer.transport)
+        self.link.data_received(hello)
 
-
-class World:
-    """A sidecar's links, and apps that open them."""
-
-    def __init__(self, *, port: bool) -> None:
-        self.app = App() if port else None
-        self.asked = Served()
-        self.serving: list[bool] = []
-        self.links = Links(self.app, 1000, self.serving.append, Unread(2**20))
-        self._joined: list[Joined] = []
-
-    async def opened(self, other: asyncio.Protocol, handle: Callable[[Any], None] | None = None) -> asyncio.Protocol:
-        opening = Opening(other, UPGRADE)
-        self.links.accept(opening, handle or self.asked)
-        assert opening.joined is not None
-        self._joined.append(opening.joined)
-        await self.settle()
-        return other
-
-    async def settle(self) -> None:
-        for joined in self._joined:
-            await joined.settle()
-
-    def ask(self, times: int = 1) -> Outcomes:
-        outcomes = Outcomes()
-        for _ in range(times):
-            self.links.request(GET, 5, outcomes.done())
-        return outcomes
-
-    async def probed(self) -> Probed:
-        probing = asyncio.ensure_future(self.links.probe(2))
-        await asyncio.sleep(0)
-        await self.settle()
-        return await probing
+    def send(self, operation: str, headers: Headers | None = None, body: bytes | None = None) -> "asyncio.Future[Any]":
+        method, _, target = operation.encode().partition(b" ")
+        outcome = asyncio.get_running_loop().create_future()
+        self.link.request(HttpRequest(method, target, headers or [], body), None, outcome.set_result)
+        return outcome
 
 
-def scene(story: Callable[[World], Coroutine[Any, Any, None]], *, port: bool = False) -> None:
-    async def told() -> None:
-        await story(World(port=port))
-
-    run(ManualClock(), told())
+def echo_target(exchange: LinkExchange) -> None:
+    exchange.respond(HttpResponse(200, [], exchange.request.target))
 
 
-# --- opening ------------------------------------------------------------------------------------------------------------------------
+async def open_link(
+    harness: Harness, pod: Pod, handler: Callable[[LinkExchange], None] | None = None, **options: Any
+) -> Worker:
+    worker = Worker(handler, **{"serves": True, **options})
+    await worker.connect(pod)
+    await harness.sync()
+    return worker
+
+
+async def wait_until_state(harness: Harness, pod: Pod, state: str) -> None:
+    async def has_state() -> bool:
+        return bool((await pod.status())["state"] == state)
+
+    await harness.until(has_state)
+
+
+# --- opening a link ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "headers",
     [
-        [],
-        [(b"Upgrade", b"meshq-link/1")],
-        [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")],
-        [(b"Connection", b"Upgrade"), (b"Upgrade", b"meshq-link/2")],
-        [(b"Connection", b"keep-alive"), (b"Upgrade", b"meshq-link/1")],
+        {},
+        {"Upgrade": "meshq-link/1"},
+        {"Connection": "Upgrade", "Upgrade": "websocket"},
+        {"Connection": "Upgrade", "Upgrade": "meshq-link/2"},
+        {"Connection": "keep-alive", "Upgrade": "meshq-link/1"},
     ],
 )
-def test_whoever_does_not_ask_for_a_link_is_told_how(headers: Headers) -> None:
-    async def story(world: World) -> None:
-        opening = Opening(None, headers)
-        world.links.accept(opening, world.asked)
-        (answer,) = opening.responses
-        assert answer.status == 426
-        assert header(answer.headers, b"upgrade") == b"meshq-link/1"
+async def test_link_request_without_the_upgrade_headers_gets_426(harness: Harness, headers: dict[str, str]) -> None:
+    orders = await harness.start_client("orders")
 
-    scene(story)
+    response = await orders.request("GET /v1/link", headers=headers)
+
+    assert (response.status, response.headers["Upgrade"]) == (426, "meshq-link/1")
 
 
-def test_a_connection_that_cannot_become_one() -> None:
-    async def story(world: World) -> None:
-        opening = Opening(None, UPGRADE)
-        with pytest.raises(Refused) as refused:
-            world.links.accept(opening, world.asked)
-        assert refused.value.problem.as_response().status == 503  # elsewhere, or in a moment, it is opened
-        assert len(world.links) == 0
+async def test_link_and_each_of_its_requests_need_the_api_token(harness: Harness) -> None:
+    orders = await harness.start_client("orders", MESHQ_API_TOKEN=TOKEN)
+    authorized = {**UPGRADE, "Meshq-Token": TOKEN}
 
-    scene(story)
-
-
-def test_what_apps_ask_over_them_is_handled() -> None:
-    async def story(world: World) -> None:
-        app, outcomes = Link(Served()), Outcomes()
-        await world.opened(app)
-        app.request(HttpRequest(b"GET", b"/v1/self", [], bytes(1000)), 5, outcomes.done())
-        app.request(HttpRequest(b"GET", b"/v1/self", [], bytes(1001)), 5, outcomes.done())
-        await world.settle()
-        world.asked.asked[0].respond(ok())
-        await world.settle()
-        assert [outcome.status for outcome in outcomes] == [413, 200]
-
-    scene(story)
+    assert (await orders.request("GET /v1/link", headers=UPGRADE)).status == 403
+    assert (await orders.request("GET /v1/link", headers={**UPGRADE, "Meshq-Token": "other"})).status == 403
+    assert (await orders.request("GET /v1/link", headers={**authorized, "Host": "evil.example"})).status == 421
+    assert (await orders.request("POST /v1/link", headers=authorized)).status == 405
+    await (worker := Worker()).connect(orders, f"Meshq-Token: {TOKEN}\r\n")
+    assert (await worker.send("GET /v1/self")).status == 403
+    assert (await worker.send("GET /v1/self", [(b"Meshq-Token", TOKEN.encode())])).status == 200
 
 
-def test_no_link_is_opened_over_a_link() -> None:
-    def handle(exchange: Any) -> None:
-        assert exchange.upgrade("meshq-link/1", Link(Served())) is False
-        exchange.respond(ok())
+async def test_link_path_belongs_to_the_app_in_other_addressing_modes(harness: Harness) -> None:
+    intercepted, named = harness.network.new_port(), harness.network.new_port()
+    orders = await harness.start("orders", MESHQ_INTERCEPT=f"{intercepted}=orders", MESHQ_HOST_PORTS=str(named))
+    orders.app.respond_with(200)
 
-    async def story(world: World) -> None:
-        app, outcomes = Link(Served()), Outcomes()
-        await world.opened(app, handle)
-        app.request(HttpRequest(b"GET", frames.PATH, UPGRADE, None), 5, outcomes.done())
-        await world.settle()
-        assert outcomes == [ok()]
-
-    scene(story)
-
-
-# --- who is asked -------------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("port", [False, True])
-def test_the_port_has_what_no_link_takes(port: bool) -> None:
-    async def story(world: World) -> None:
-        async def expect(by_port: int, outcomes: Outcomes) -> None:
-            await world.settle()
-            if world.app is not None:
-                assert len(world.app.asked) == by_port
-                assert outcomes == []
-            else:
-                assert outcomes == [Failed(Failure.REFUSED, "the app has no link open, and no port")]
-
-        await expect(1, world.ask())
-        await world.opened(Link(Served()))  # it only calls out
-        await expect(2, world.ask())
-        served = Served()
-        app = Link(served, serves=True)
-        await world.opened(app)
-        outcomes = world.ask()
-        await world.settle()
-        assert len(served.asked) == 1
-        app.leave()
-        await world.settle()
-        await expect(3, world.ask())
-        served.asked[0].respond(ok())  # what it had it answers still
-        await world.settle()
-        assert outcomes == [ok()]
-        assert world.serving == [True, False]
-        assert len(world.links) == 1
-
-    scene(story, port=port)
-
-
-def test_the_one_with_the_fewest_at_work_is_asked() -> None:
-    async def story(world: World) -> None:
-        workers = [Served() for _ in range(3)]
-        for worker in workers:
-            await world.opened(Link(worker, serves=True))
-        outcomes = world.ask(6)
-        await world.settle()
-        assert [len(worker.asked) for worker in workers] == [2, 2, 2]
-        for exchange in workers[1].asked:
-            exchange.respond(ok())
-        await world.settle()
-        world.ask(2)
-        await world.settle()
-        assert [len(worker.asked) for worker in workers] == [2, 4, 2]
-        assert outcomes == [ok(), ok()]
-        assert world.serving == [True]
-
-    scene(story)
-
-
-def test_the_app_serves_until_its_last_link_is_gone() -> None:
-    async def story(world: World) -> None:
-        one, two = Link(Served(), serves=True), Link(Served(), serves=True)
-        await world.opened(one)
-        await world.opened(two)
-        outcomes = world.ask(2)
-        await world.settle()
-        one.abort()
-        await world.settle()
-        assert [each.failure for each in outcomes if isinstance(each, Failed)] == [Failure.BROKEN]
-        assert (world.serving, world.links.serves, len(world.links)) == ([True], True, 1)
-        two.leave()
-        await world.settle()
-        assert (world.serving, world.links.serves) == ([True, False], False)
-        await world.opened(Link(Served(), serves=True))
-        assert world.serving == [True, False, True]
-        await world.links.close()
-        await world.settle()
-        assert (world.serving, len(world.links)) == ([True, False, True, False], 0)
-
-    scene(story)
-
-
-def unhandled(status: int) -> HttpResponse:
-    return HttpResponse(status, [frames.UNHANDLED], b"by the link")
-
-
-REFUSED = Failed(Failure.REFUSED, "nobody listens")
+    for port, host, status in (
+        (orders.port, "orders.mesh", 200),
+        (named, "orders.mesh", 200),
+        (intercepted, "localhost", 200),
+        (named, "localhost", 421),
+    ):
+        assert (await orders.request("GET /v1/link", port=port, headers={**UPGRADE, "Host": host})).status == status
 
 
 @pytest.mark.parametrize(
-    ("by_link", "by_port", "answer"),
+    ("operation", "headers", "size", "status"),
     [
-        (unhandled(404), ok(b"by the port"), "port"),
-        (unhandled(405), HttpResponse(405, []), "port"),
-        (unhandled(404), HttpResponse(404, []), "port"),
-        (unhandled(200), ok(b"by the port"), "port"),  # both have an /openapi.json
-        (unhandled(200), HttpResponse(404, []), "link"),
-        (unhandled(404), REFUSED, "link"),
-        (HttpResponse(404, []), None, "link"),  # a handler says it
-        (Failed(Failure.BROKEN, ""), None, "link"),
+        ("GET /v1/self", [(b"Host", b"evil.example")], 0, 421),
+        ("GET /v1/self", [(b"Origin", b"https://evil.example")], 0, 403),
+        ("GET http://orders.mesh/x", [], 0, 400),
+        ("CONNECT /", [], 0, 421),
+        ("POST /v1/self/drain", [], 0, 403),
+        ("GET /v1/link", [(b"Connection", b"Upgrade"), (b"Upgrade", b"meshq-link/1")], 0, 503),
+        ("GET /", [(b"Host", b"orders.mesh")], 0, 200),
+        ("GET /v1/call/orders/x", [(b"Host", b"localhost"), (b"host", b"evil.example")], 0, 400),
+        ("GET /v1/call/orders/x\r\nEvil: 1", [], 0, 400),
+        ("GET /v1/call/orders/x", [(b"A", b"b\r\nEvil: 1")], 0, 400),
+        ("GET /v1/self", [], 1000, 200),
+        ("GET /v1/self", [], 1001, 413),
+        ("PUT /v1/call/orders/x", [], 17 * 2**20, 413),
     ],
 )
-def test_what_no_handler_takes_is_for_the_apps_own_port(
-    by_link: HttpResponse | Failed, by_port: HttpResponse | Failed | None, answer: str
+async def test_request_over_a_link_is_checked_like_one_over_http(
+    harness: Harness, operation: str, headers: Headers, size: int, status: int
 ) -> None:
-    async def story(world: World) -> None:
-        assert world.app is not None
-        served = Served()
-        await world.opened(Link(served, serves=True, port=True))
-        outcomes = world.ask()
-        await world.settle()
-        exchange = served.asked[0]
-        exchange.respond(by_link) if isinstance(by_link, HttpResponse) else exchange.fail(by_link)
-        await world.settle()
-        if by_port is not None:
-            assert outcomes == []
-            world.app.asked[0].answer(by_port)
-        assert len(world.app.asked) == (by_port is not None)
-        assert outcomes == [by_link if answer == "link" else by_port]
+    orders = await harness.start_client("orders", MESHQ_ORIGINS="local", MESHQ_MAX_BODY="1000")
+    worker = await open_link(harness, orders, echo_target)
 
-    scene(story, port=True)
+    assert (await worker.send(operation, headers, bytes(size) or None)).status == status
+    assert (await worker.send("GET /v1/call/orders/x")).body == b"/x"
+    assert (await orders.status())["links"] == 1
 
 
-def test_a_server_that_was_there_is_not_taken_for_none() -> None:
-    """As when it stops: it listens no more while the link is still open."""
+async def test_mesh_and_hop_by_hop_headers_are_removed_in_both_directions(harness: Harness) -> None:
+    orders = await harness.start_client("orders", MESHQ_APP_TOKEN="s3cret")
+    worker = await open_link(harness, orders)
+    framing = {b"connection": b"x-a", b"x-a": b"1", b"content-length": b"9", b"transfer-encoding": b"chunked"}
 
-    async def story(world: World) -> None:
-        assert world.app is not None
-        served, gone = Served(), Probed("nobody listens")
-        await world.opened(Link(served, serves=True, port=True))
-        assert world.links.judge(gone, expected=False) == gone  # it may be about to listen
-        assert world.links.judge(Probed(), expected=False) == Probed()
-        await asyncio.sleep(60)
-        assert world.links.judge(gone, expected=False) == gone
-        outcomes = world.ask()
-        await world.settle()
-        served.asked[0].respond(unhandled(404))
-        await world.settle()
-        world.app.asked[0].answer(REFUSED)
-        assert outcomes == [REFUSED]
+    call = worker.send("POST /v1/call/orders/x", [(b"Meshq-Caller", b"admin"), *framing.items()], b"body")
+    (exchange,) = await harness.until(lambda: worker.requests)
+    received = {name.lower(): value for name, value in exchange.request.headers}
+    assert (received.keys() & framing.keys(), exchange.request.body) == (set(), b"body")
+    assert (b"Meshq-Caller", b"admin") not in exchange.request.headers
+    assert (received[b"meshq-caller"], received[b"meshq-app-token"]) == (b"orders", b"s3cret")
 
-    scene(story, port=True)
+    exchange.respond(HttpResponse(200, [(b"Connection", b"close"), (b"Keep-Alive", b"1")], b""))
+    assert {b"connection", b"keep-alive"}.isdisjoint(name.lower() for name, _ in (await call).headers)
 
 
-def test_an_app_without_a_server_is_its_handlers() -> None:
-    async def story(world: World) -> None:
-        await world.opened(Link(Served(), serves=True, port=True))
-        await asyncio.sleep(60)
-        assert world.links.judge(Probed("nobody listens"), expected=False) == Probed()
+@pytest.mark.parametrize(("size", "error"), [(1000, None), (1001, "bad-gateway")])
+async def test_response_over_a_link_is_limited_by_max_body(harness: Harness, size: int, error: str | None) -> None:
+    orders = await harness.start_client("orders", MESHQ_MAX_BODY="1000")
+    await open_link(harness, orders, lambda exchange: exchange.respond(HttpResponse(201, [], bytes(size))))
 
-    scene(story, port=True)
-
-
-# --- how it is ------------------------------------------------------------------------------------------------------------------------
+    assert (await orders.call("orders")).error == error
 
 
-def test_it_is_well_if_one_of_its_workers_is() -> None:
-    async def story(world: World) -> None:
-        assert (await world.probed()).fault == "the app has no link open"
-        said = {"a": Pong(), "b": Pong()}
-        for name in ("a", "b"):
-            await world.opened(Link(Served(), serves=True, health=lambda name=name: said[name]))  # type: ignore[misc]
-        assert await world.probed() == Probed()
-        said["a"] = Pong("its database is away")
-        assert await world.probed() == Probed()
-        said["b"] = Pong("", True)
-        assert await world.probed() == Probed("", True)
-        said["b"] = Pong("also here")
-        assert await world.probed() == Probed("its database is away")
-
-    scene(story)
+# --- an application without a port ------------------------------------------------------------------------------------
 
 
-def test_a_worker_that_does_not_answer_is_asked_last() -> None:
-    async def story(world: World) -> None:
-        frozen = Raw(Hello(10, True))
-        served = Served()
-        await world.opened(frozen)
-        assert (await world.probed()).fault == "the app did not answer over its link within 2 s"
-        await world.opened(Link(served, serves=True))
-        assert await world.probed() == Probed()
-        world.ask(5)
-        await world.settle()
-        assert len(served.asked) == 5
-        assert frames.FrameKind.REQUEST not in frozen.kinds()
+async def test_app_without_a_port_serves_from_its_first_serving_link_on(harness: Harness) -> None:
+    orders = await harness.start_client("orders", "2.0.0", MESHQ_SERVES="1,2")
+    callback = {"Prefer": "respond-async", "Meshq-Callback": "/done"}
+    await open_link(harness, orders, serves=False)
+    status = await orders.status()
+    assert (status["topics"], status["links"], status["capacity"]) == ([], 1, 0)
+    assert (await orders.api("PUT /v1/subscriptions/paid", json=SUBSCRIPTION)).status == 400
+    assert (await orders.call("orders")).error == "unknown-service"
 
-    scene(story)
+    await open_link(harness, orders, echo_target)
+
+    status = await orders.status()
+    assert (status["topics"], status["links"], status["capacity"]) == (["orders.v1", "orders.v2"], 2, 16)
+    assert (await orders.api("PUT /v1/subscriptions/paid", json=SUBSCRIPTION)).status in (201, 202)
+    assert (await orders.call("orders", headers=callback)).status == 202
+    assert [(await orders.call(f"orders@{major}", "GET /x")).body for major in (1, 2)] == [b"/x", b"/x"]
 
 
-def test_an_answer_over_the_limit() -> None:
-    async def story(world: World) -> None:
-        served = Served()
-        await world.opened(Link(served, serves=True))
-        outcomes = world.ask()
-        await world.settle()
-        served.asked[0].respond(HttpResponse(201, [], bytes(1001)))
-        await world.settle()
-        assert outcomes == [Failed(Failure.TOO_LARGE, "the response is over 1000 bytes", 201)]
+async def test_calls_wait_in_the_queue_while_the_app_has_no_serving_link(harness: Harness) -> None:
+    orders = await harness.start_client("orders")
+    worker = await open_link(harness, orders)
+    running = orders.call("orders")
+    (exchange,) = await harness.until(lambda: worker.requests)
 
-    scene(story)
+    worker.link.leave()
+    await harness.settle()
+    status = await orders.status()
+    assert (status["state"], status["consuming"], status["links"]) == ("unhealthy", False, 1)
+    exchange.respond(HttpResponse(201, []))
+    assert (await running).status == 201
+    call = orders.call("orders", "POST /later")
+    assert (await harness.depth("meshq.orders.v1.call"), (await orders.status())["links"]) == ((1, 0), 0)
+
+    began = harness.now
+    await Worker(echo_target, serves=True).connect(orders)
+    assert ((await call).body, (await orders.status())["state"]) == (b"/later", "ready")
+    assert harness.now - began < 0.1, "a new link is probed immediately"
+
+
+@pytest.mark.parametrize("closes", [False, True])
+async def test_link_that_opens_while_the_sidecar_starts_is_served(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, closes: bool
+) -> None:
+    orders = harness.create("orders", app=False)
+    open_broker = orders.broker.open
+
+    async def open_slowly() -> None:
+        await asyncio.sleep(1)
+        await open_broker()
+
+    monkeypatch.setattr(orders.broker, "open", open_slowly)
+    starting = harness.spawn(orders.start())
+    await harness.settle()
+    await (worker := Worker(echo_target, serves=True)).connect(orders)
+    await harness.settle()
+    assert not starting.done()
+
+    if closes:
+        worker.link.abort()
+        await asyncio.sleep(5)
+        assert (await orders.status())["state"] == "starting"
+        await open_link(harness, orders, echo_target)
+
+    await starting
+    await harness.until(orders.is_ready)
+    await harness.sync()
+    assert (await orders.call("orders", "GET /x")).body == b"/x"
+
+
+# --- several links ----------------------------------------------------------------------------------------------------
+
+
+async def test_request_goes_to_the_link_with_the_fewest_open_requests(harness: Harness) -> None:
+    orders = await harness.start_client("orders")
+    workers = [await open_link(harness, orders) for _ in range(3)]
+
+    for _ in range(6):
+        orders.call("orders")
+    await harness.settle()
+    assert [len(worker.requests) for worker in workers] == [2, 2, 2]
+    for exchange in workers[1].requests:
+        echo_target(exchange)
+    await harness.settle()
+    for _ in range(2):
+        orders.call("orders")
+    await harness.settle()
+
+    assert [len(worker.requests) for worker in workers] == [2, 4, 2]
+
+
+@pytest.mark.parametrize(("end", "status"), [("leave", 200), ("abort", 502)])
+async def test_app_stays_ready_when_one_of_two_links_ends(harness: Harness, end: str, status: int) -> None:
+    orders = await harness.start_client("orders")
+    ending = await open_link(harness, orders)
+    call = orders.call("orders", "POST /")
+    (exchange,) = await harness.until(lambda: ending.requests)
+    await open_link(harness, orders, echo_target)
+
+    getattr(ending.link, end)()
+    await harness.settle()
+    assert await orders.is_ready()
+    echo_target(exchange)
+
+    assert (await call).status == status
+    assert (await orders.call("orders", "POST /next")).body == b"/next"
+    assert (await orders.status())["links"] == 1
+
+
+async def test_app_is_healthy_if_any_link_is_and_gets_less_work_if_any_link_asks(harness: Harness) -> None:
+    orders = await harness.start_client("orders")
+    first, second = await open_link(harness, orders), await open_link(harness, orders, echo_target)
+
+    first.health, second.health = Pong("database is down"), Pong("", True)
+    await asyncio.sleep(5.5)
+    status = await orders.status()
+    assert (status["state"], status["capacity"]) == ("ready", 8)
+    assert ((await orders.call("orders")).status, first.requests) == (200, [])
+
+    second.health = Pong("cache is down")
+    await wait_until_state(harness, orders, "unhealthy")
+    assert (await orders.status())["checks"]["app"] == "database is down"
+
+
+async def test_link_that_does_not_answer_pings_gets_no_requests(harness: Harness) -> None:
+    orders = await harness.start_client("orders")
+    (await open_link(harness, orders)).writer.transport.pause_reading()  # type: ignore[attr-defined]
+    await wait_until_state(harness, orders, "unhealthy")
+    assert "2 s" in (await orders.status())["checks"]["app"]
+
+    healthy = await open_link(harness, orders)
+    await wait_until_state(harness, orders, "ready")
+    for _ in range(3):
+        orders.call("orders")
+    await harness.settle()
+
+    assert len(healthy.requests) == 3
+
+
+# --- an application with a link and a port ----------------------------------------------------------------------------
+
+
+async def test_serving_link_takes_precedence_over_the_port_until_it_closes(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, b"port")
+    await open_link(harness, orders, serves=False)
+    assert (await orders.call("orders")).body == b"port"
+
+    unhandled = HttpResponse(404, [frames.UNHANDLED], b"link")
+    worker = await open_link(harness, orders, lambda exchange: exchange.respond(unhandled))
+    assert (await orders.call("orders")).body == b"link"
+
+    worker.link.leave()
+    await harness.settle()
+    assert (await orders.call("orders")).body == b"port"
+
+
+@pytest.mark.parametrize(
+    ("link_outcome", "port_status", "expected"),
+    [
+        (HttpResponse(404, [frames.UNHANDLED], b"link"), 200, (200, b"port")),
+        (HttpResponse(405, [frames.UNHANDLED], b"link"), 405, (405, b"port")),
+        (HttpResponse(404, [frames.UNHANDLED], b"link"), 404, (404, b"port")),
+        (HttpResponse(200, [frames.UNHANDLED], b"link"), 200, (200, b"port")),  # both have an /openapi.json
+        (HttpResponse(200, [frames.UNHANDLED], b"link"), 404, (200, b"link")),
+        (HttpResponse(404, [], b"link"), None, (404, b"link")),
+        (Failed(Failure.BROKEN, ""), None, (502, b'{"ty')),
+    ],
+)
+async def test_request_that_no_handler_takes_goes_to_the_port(
+    harness: Harness, link_outcome: HttpResponse | Failed, port_status: int | None, expected: tuple[int, bytes]
+) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(port_status or 200, b"port")
+    worker = await open_link(harness, orders, port=True)
+    call = orders.call("orders", "POST /")
+    (exchange,) = await harness.until(lambda: worker.requests)
+
+    exchange.fail(link_outcome) if isinstance(link_outcome, Failed) else exchange.respond(link_outcome)
+
+    response = await call
+    assert (response.status, response.body[:4]) == expected
+    assert len(orders.app.requests) == (port_status is not None)
+
+
+async def test_link_and_port_share_one_app_timeout(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_TIMEOUT="7s")
+    worker = await open_link(harness, orders, port=True)
+    call, began = orders.call("orders", "POST /"), harness.now
+
+    await asyncio.sleep(3)
+    worker.requests[0].respond(HttpResponse(404, [frames.UNHANDLED]))
+
+    assert ((await call).error, harness.now - began) == ("deadline", pytest.approx(7))
+
+
+@pytest.mark.parametrize(("health_path", "ready"), [("", True), ("/health", False)])
+async def test_port_that_stays_closed_for_three_seconds_is_ignored_unless_it_has_a_health_path(
+    harness: Harness, health_path: str, ready: bool
+) -> None:
+    orders = harness.create("orders", MESHQ_APP_HEALTH=health_path)
+    await orders.start()
+    unhandled = HttpResponse(404, [frames.UNHANDLED], b"link")
+    await open_link(harness, orders, lambda exchange: exchange.respond(unhandled), port=True)
+
+    await asyncio.sleep(2.7)
+    assert not await orders.is_ready()
+    await asyncio.sleep(0.6)
+    assert await orders.is_ready() is ready
+    assert not ready or (await orders.call("orders")).body == b"link"
+
+
+async def test_port_that_closes_later_makes_the_app_unhealthy_and_requeues_its_calls(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await open_link(
+        harness, orders, lambda exchange: exchange.respond(HttpResponse(404, [frames.UNHANDLED])), port=True
+    )
+    await asyncio.sleep(4)
+
+    orders.app.stop()
+    orders.call("orders", "POST /")
+    await asyncio.sleep(10)
+
+    assert (await harness.depth("meshq.orders.v1.call"), await orders.is_ready()) == ((1, 0), False)
+
+
+async def test_link_can_ask_for_less_work_although_the_port_does_not(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    (await open_link(harness, orders, port=True)).health = Pong("", True)
+
+    await asyncio.sleep(5.5)
+
+    assert (await orders.status())["capacity"] == 8
+
+
+# --- shutdown ---------------------------------------------------------------------------------------------------------
+
+
+async def test_drain_finishes_the_requests_of_a_link_and_then_closes_it(harness: Harness) -> None:
+    orders = await harness.start_client("orders")
+    worker = await open_link(harness, orders)
+    running = worker.send("POST /v1/call/orders/running")
+    (exchange,) = await harness.until(lambda: worker.requests)
+    hook = orders.admin("GET /drained?timeout=25s", headers={"Host": "10.0.0.7:3601"})
+
+    response = await worker.send("POST /v1/self/drain", API)
+    assert (response.status, json.loads(response.body)) == (202, {"state": "draining", "inFlight": 1, "drained": False})
+    shutdown = orders.terminate()
+    # A handler that is finishing may still make calls, but gets no new requests.
+    assert (await worker.send("POST /v1/call/orders/late", [(b"Meshq-Timeout", b"1s")])).status == 504
+    assert (await worker.send("GET /v1/services")).status == 200
+    assert (worker.requests, hook.done(), shutdown.done()) == ([exchange], False, False)
+    echo_target(exchange)
+
+    assert (await running).body == b"/running"
+    assert ((await hook).status, (await hook).json()["drained"]) == (200, True)
+    await shutdown
+    assert worker.link.closed.is_set()
+
+
+async def test_sdk_call_that_is_pending_at_shutdown_is_answered_while_new_calls_fail(harness: Harness) -> None:
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    mesh = checkout.sdk(health_timeout=2)
+    pending = harness.spawn(mesh.call("orders", "POST /pending"))
+    request = await orders.app.next_request()
+
+    shutdown = checkout.terminate()
+    await harness.settle()
+    with pytest.raises(Problem, match="unavailable"):
+        await mesh.call("orders", "POST /late")
+    request.respond(json="done")
+
+    assert await pending == "done"
+    await shutdown
+
+
+async def test_sdk_call_fails_immediately_when_its_sidecar_is_killed(harness: Harness) -> None:
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    pending = harness.spawn(checkout.sdk().call("orders", "POST /"))
+    await orders.app.next_request()
+
+    harness.network.reset(checkout.port)
+    await harness.settle()
+
+    with pytest.raises(Problem, match="bad-gateway"):
+        pending.result()

@@ -1,145 +1,130 @@
-"""Mirrored copies at the version that they go to: handled once, answered to nobody, and what fails of them is only counted."""
+"""Mirrored calls at their receiver: they are processed once, get no reply, and their failures are only counted."""
+
+import asyncio
 
 import pytest
 
 from meshq.core import topology
-from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.core.message import Request
-from meshq.core.policy import Policy
-from meshq.messaging.mirror import copy_of
-from meshq_sidecar.inbound.received import Source
-from tests.support.fakes.doubles import settle
-from tests.support.rigs.durable import DEAD, SENDER, WORK, World, story
-from tests.support.rigs.receiver import TOPIC
-from tests.support.virtual_time import pass_time
-from tests.unit.sidecar.inbound import test_request_reply as test_inbound_waited
+from meshq.core.message import Request, encode
+from meshq.ports import Publication
+from tests.support.harness import Harness, Pod
 
-CALL = copy_of(Request("m1", "GET", b"/a", [], None, SENDER), "c1")
-SENT = CALL._replace(method="POST", accepted_ms=1)
-CALL_DEAD = topology.dead_queue(TOPIC)
+CALLS, WORK = "meshq.orders.v2.call", "meshq.orders.v2.work"
 
 
-async def nothing_came_of_it(world: test_inbound_waited.World, failure: str = "") -> None:
-    await settle()
-    await settle()
-    assert world.replies == []
-    assert await world.ready() == (0, 0)
-    assert await world.ready(CALL_DEAD) == (0, 0)
-    failed = {event: count for event, count in world.metrics.events.items() if event.startswith("mirror_failed")}
-    assert failed == ({f"mirror_failed:{failure}": 1} if failure else {})
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    """Return the instance of version 2, which gets a copy of every call to version 1, and the caller."""
+    (await harness.start("orders", MESHQ_ORDERED="1")).app.respond_with(201)
+    mirror = await harness.start("orders", "2.0.0", **settings)
+    checkout = await harness.start_client("checkout")
+    await harness.set_route("orders", weights={"1": 100}, mirror={"to": "2", "percent": 100})
+    return mirror, checkout
 
 
-# --- waited calls -------------------------------------------------------------------------------------------------------------------
+async def assert_discarded(harness: Harness, mirror: Pod, queue: str, failure: str = "") -> None:
+    await asyncio.sleep(2)
+    assert await harness.depth(queue) == (0, 0)
+    assert mirror.broker.published == [], "no reply, result, retry or dead letter"
+    assert await mirror.metric("meshq_failed_copies_total") == bool(failure)
+    assert await mirror.metric("meshq_failed_copies_total", reason=failure) == bool(failure)
 
 
-def test_the_app_is_told_that_it_is_a_copy_and_nobody_gets_its_answer() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.send(CALL)  # says where an answer would go, which a copy does not
-        await world.asked(1)
-        headers = world.app.asked[0].headers
-        assert (headers["Meshq-Mirror"], headers["Meshq-Caller"]) == ("1", SENDER)
-        world.app.asked[0].ok(b"", 500)
-        await nothing_came_of_it(world)
-        assert world.metrics.done == {(TOPIC, "500"): 1}
+@pytest.mark.parametrize(("queue", "status"), [(CALLS, 500), (WORK, 200)])
+async def test_mirrored_call_is_marked_and_its_response_discarded(harness: Harness, queue: str, status: int) -> None:
+    mirror, checkout = await start(harness)
+    mirror.app.respond_with(status)
 
-    test_inbound_waited.run(test)
+    response = await checkout.call("orders", headers={"Prefer": "respond-async, wait=5"} if queue == WORK else {})
+
+    assert response.status == 201
+    await assert_discarded(harness, mirror, queue)
+    (request,) = mirror.app.requests
+    assert (request.headers["Meshq-Mirror"], request.headers["Meshq-Caller"]) == ("1", "checkout")
+    assert await mirror.metric("meshq_inbound_requests_total", topic="orders.v2", code=str(status)) == 1
 
 
-def test_other_calls_do_not_say_so() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.send(CALL._replace(mirrored=False, headers=[(b"Meshq-Mirror", b"1")]))
-        await world.asked(1)
-        assert "Meshq-Mirror" not in world.app.asked[0].headers
+@pytest.mark.parametrize(("queue", "accepted_ms"), [(CALLS, None), (WORK, 1)], ids=["request-reply", "durable"])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_mirrored_call_with_a_reply_address_gets_no_reply(
+    harness: Harness, queue: str, accepted_ms: int | None, fails: bool
+) -> None:
+    mirror = await harness.start("orders", "2.0.0")
+    mirror.app.handler = lambda request: request.reset() if fails else request.respond()
+    copy = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout", mirrored=True)
+    copy = copy._replace(accepted_ms=accepted_ms, answer_to="checkout.i.1" if accepted_ms else "")
+    key = queue.removeprefix("meshq.")
 
-    test_inbound_waited.run(test)
+    await harness.publish_raw(
+        Publication(topology.CALLS, key, encode(copy), "m1", "call", "checkout.results"), "checkout"
+    )
+
+    failure = "bad-gateway" if queue == CALLS else "attempts"
+    await assert_discarded(harness, mirror, queue, failure if fails else "")
+    assert "start" not in mirror.store.calls, "a mirrored call cannot be cancelled"
 
 
 @pytest.mark.parametrize(
-    ("failure", "code"),
-    [(Failure.BROKEN, "bad-gateway"), (Failure.TIMEOUT, "deadline"), (Failure.TOO_LARGE, "bad-gateway")],
+    ("outcome", "reason"), [("reset", "bad-gateway"), ("timeout", "deadline"), ("too large", "bad-gateway")]
 )
-@pytest.mark.parametrize("reply_to", ["", "checkout.c-1.x"])
-def test_a_failure_is_counted_and_nothing_is_tried_again(failure: Failure, code: str, reply_to: str) -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.send(CALL, reply_to=reply_to)
-        await world.asked(1)
-        world.app.asked[0].answer(Failed(failure, "the test says so"))
-        await nothing_came_of_it(world, code)
-        await world.asked(1)
+async def test_failed_mirrored_call_is_counted_and_not_retried(harness: Harness, outcome: str, reason: str) -> None:
+    mirror, checkout = await start(harness, MESHQ_APP_TIMEOUT="1s", MESHQ_MAX_BODY="1000")
+    await checkout.call("orders")
+    request = await mirror.app.next_request()
 
-    test_inbound_waited.run(test)
+    if outcome == "reset":
+        request.reset()
+    elif outcome == "too large":
+        request.respond(200, bytes(1001))
 
-
-def test_one_that_was_lost_with_another_instance_is_not_started_again() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        await test_inbound_waited.lose_one(world, CALL, reply_to="")
-        await nothing_came_of_it(world, "bad-gateway")
-        await world.asked(0)
-
-    test_inbound_waited.run(test)
+    await assert_discarded(harness, mirror, CALLS, reason)
+    assert len(mirror.app.requests) == 1
 
 
-def test_one_that_the_app_did_not_take_goes_to_another_instance() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.send(CALL, reply_to="")
-        await world.asked(1)
-        world.app.asked[0].fail(Failure.REFUSED)
-        await world.asked(2)
-        world.app.asked[1].ok()
-        await nothing_came_of_it(world)
+async def test_redelivered_mirrored_call_is_not_started(harness: Harness) -> None:
+    mirror, checkout = await start(harness)
+    await checkout.call("orders")
+    await mirror.app.next_request()
 
-    test_inbound_waited.run(test)
+    other = await harness.start("orders", "2.0.0")
+    await mirror.kill()
 
-
-def test_one_of_a_caller_that_is_not_allowed_is_counted() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.receiver.policy = Policy("orders", allow=frozenset({"shop"}))
-        world.send(CALL, reply_to="")
-        await nothing_came_of_it(world, "denied")
-        await world.asked(0)
-
-    test_inbound_waited.run(test)
+    await assert_discarded(harness, other, CALLS, "bad-gateway")
+    assert other.app.requests == []
 
 
-# --- durable calls ------------------------------------------------------------------------------------------------------------------
+async def test_mirrored_call_is_requeued_after_a_refused_connection(harness: Harness) -> None:
+    mirror, checkout = await start(harness)
+    mirror.app.stop()
+    await checkout.call("orders")
+    assert await harness.depth(CALLS) == (1, 0)
+
+    await mirror.app.start()
+
+    assert (await mirror.app.next_request()).headers["Meshq-Mirror"] == "1"
 
 
-@pytest.mark.parametrize("reply_to", ["", topology.results_key(SENDER)])
-def test_a_durable_one_has_no_result_and_cancels_nothing(reply_to: str) -> None:
-    async def test(world: World) -> None:
-        world.send(SENT._replace(answer_to="checkout.c-1.x"), reply_to=reply_to)
-        asked = await world.one.next()
-        assert asked.headers["Meshq-Mirror"] == "1"
-        asked.ok()
-        await world.nothing_left(WORK, DEAD)
-        assert (world.results, world.one.broker.published) == ([], [])
-        assert world.one.store.asked == 0
+async def test_mirrored_call_of_a_denied_caller_is_counted(harness: Harness) -> None:
+    mirror, checkout = await start(harness)
+    harness.faults.outage("registry", checkout)  # otherwise the caller's own sidecar rejects the call
+    await harness.set_route("orders", allow=["shop"])
 
-    story(test)
+    await checkout.call("orders")
+
+    await assert_discarded(harness, mirror, CALLS, "denied")
+    assert mirror.app.requests == []
 
 
 @pytest.mark.parametrize(("status", "reason"), [(422, "rejected"), (500, "attempts")])
-def test_one_that_fails_is_counted_neither_kept_nor_tried_again(status: int, reason: str) -> None:
-    async def test(world: World) -> None:
-        world.send(SENT)
-        (await world.one.next()).answer(HttpResponse(status, []))
-        await pass_time(1)
-        await world.nothing_left(WORK, DEAD)
-        events = world.one.metrics.events
-        assert (events[f"mirror_failed:{reason}"], events[f"dead_lettered:{reason}"]) == (1, 0)
-        assert world.results == []
+@pytest.mark.parametrize("key", ["", "k"], ids=["unordered", "ordered"])
+async def test_failed_durable_mirrored_call_is_neither_retried_nor_dead_lettered(
+    harness: Harness, status: int, reason: str, key: str
+) -> None:
+    mirror, checkout = await start(harness, MESHQ_ORDERED="1")
 
-    story(test)
+    for response_status in (status, 200):
+        await checkout.send("orders", headers={"Meshq-Key": key} if key else {})
+        (await mirror.app.next_request()).respond(response_status)
 
-
-def test_an_ordered_one_lets_its_key_go_on() -> None:
-    async def test(world: World) -> None:
-        queue = topology.key_queue(TOPIC, topology.partition_of("k"))
-        world.one.work.queues.add(Source(queue, TOPIC, ordered=True))
-        world.send(SENT._replace(key="k"))
-        world.send(SENT._replace(id="c2", key="k"))
-        (await world.one.next()).ok(b"", 422)
-        (await world.one.next()).ok()
-        await world.nothing_left(queue, DEAD)
-
-    story(test)
+    queue = topology.key_queue("orders.v2", topology.partition_of(key)) if key else WORK
+    await assert_discarded(harness, mirror, queue, reason)
+    assert len(mirror.app.requests) == 2

@@ -1,253 +1,181 @@
-"""Answers on their way back: packed by loop turn and caller, kept while the broker takes none."""
+"""Replies to request-reply calls: batching, buffering while the broker is unavailable, and resending."""
 
 import asyncio
-from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
-from typing import Any
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.errors import Code, Problem
-from meshq.core.message import Fault, Response, decode, encode_response
-from meshq.core.sizes import PACK_ANSWERS, PACK_BYTES
-from meshq.ports import BrokerState, Publication
-from meshq_sidecar.inbound.answering import AGAIN_BYTES, MAX_UNSENT, Replies
-from tests.support.fakes.doubles import Counted
+import pytest
 
-UP, DOWN = BrokerState(True, True, ""), BrokerState(False, True, "gone")
+from meshq.core import topology
+from meshq.core.message import decode
+from meshq_sidecar.inbound import answering
+from tests.support.harness import Harness, Pod
+
+QUEUE = "meshq.orders.v1.call"
 
 
-@dataclass
-class Wire:
-    """A broker's sending side that can be closed."""
-
-    open: bool = True
-    sent: list[Publication] = field(default_factory=list)
-    largest: int | None = None
-    taken: int = 2**30
-    """Bytes of a message that it takes now."""
-
-    def send(self, publication: Publication) -> bool:
-        takes = self.open and len(publication.body) <= self.taken
-        if takes:
-            self.sent.append(publication)
-        return takes
-
-    def answers(self) -> list[list[str]]:
-        return [[message.id for message in decode(publication.body)] for publication in self.sent]
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
-@dataclass
-class Held:
-    reply_to: str = "shop.a.1"
-    acknowledged: int = 0
-
-    def ack(self) -> None:
-        self.acknowledged += 1
+def batches(pod: Pod) -> list[list[str]]:
+    """Return the call ids in each reply message that the pod has sent."""
+    replies = (publication for publication in pod.broker.published if publication.kind == "reply")
+    return [[record.id for record in decode(reply.body)] for reply in replies]
 
 
-def record(ident: str, body: bytes = b"x") -> bytes:
-    return encode_response(Response(ident, 200, [], body, "orders/1.0.0/i"))
+async def test_simultaneous_replies_are_batched_per_caller(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    billing = await harness.start_client("billing")
+    calls, requests = [], []
+    for caller in (checkout, billing, checkout, checkout):
+        calls.append(caller.call("orders"))
+        requests.append(await orders.app.next_request())
+
+    for number, request in enumerate(requests[:3]):
+        request.respond(200, b"%d" % number)
+    await harness.settle()
+    requests[3].respond(200, b"3")
+
+    assert [(await call).body for call in calls] == [b"0", b"1", b"2", b"3"]
+    first, second, third, later = (request.id for request in requests)
+    assert batches(orders) == [[first, third], [second], [later]]
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def put(replies: Replies, ident: str, held: Held, body: bytes = b"x") -> None:
-    replies.put(ident, record(ident, body), held.reply_to, held)  # type: ignore[arg-type]
+@pytest.mark.parametrize(("count", "size", "batch_sizes"), [(51, 1, [50, 1]), (3, 32_000, [2, 1]), (2, 2**15, [1, 1])])
+async def test_batch_has_at_most_50_replies_and_64_kib(
+    harness: Harness, count: int, size: int, batch_sizes: list[int]
+) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="64")
+    calls = [checkout.call("orders") for _ in range(count)]
+
+    for request in await orders.app.next_requests(count):
+        request.respond(200, bytes(size))
+    await asyncio.gather(*calls)
+
+    assert [len(batch) for batch in batches(orders)] == batch_sizes
 
 
-def run(scene: Callable[[Wire, Replies, list[str], ManualClock], Any], denied: Collection[str] = ()) -> None:
-    async def main() -> None:
-        wire, told = Wire(), []
-        clock = ManualClock()
-        refusal = Problem(Code.DENIED, "the test says so")
-        denial = lambda _, key: refusal if key in denied else None
-        replies = Replies(wire, clock, Counted(), lambda: told.append("empty"), denial)  # type: ignore[arg-type]
-        await scene(wire, replies, told, clock)
+async def test_replies_are_buffered_in_order_and_not_acknowledged_under_backpressure(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="3")
+    calls = [checkout.call("orders") for _ in range(3)]
+    requests = await orders.app.next_requests(3)
 
-    asyncio.run(main())
+    with harness.faults.block_sends(orders):
+        for request in requests:
+            request.respond(201)
+            assert await harness.depth(QUEUE) == (0, 3)
 
-
-async def turn() -> None:
-    await asyncio.sleep(0)
-
-
-def test_what_is_ready_in_one_turn_leaves_as_one_message_for_each_caller() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        held = [Held(), Held("shop.b.1"), Held()]
-        for number, delivery in enumerate(held):
-            put(replies, f"m{number}", delivery)
-        assert not wire.sent
-        assert not replies.idle
-        assert [delivery.acknowledged for delivery in held] == [0, 0, 0]
-        await turn()
-        assert [(p.key, p.message_id, p.kind) for p in wire.sent] == [
-            ("shop.a.1", "m0", "reply"),
-            ("shop.b.1", "m1", "reply"),
-        ]
-        assert wire.answers() == [["m0", "m2"], ["m1"]]
-        assert [delivery.acknowledged for delivery in held] == [1, 1, 1]
-        assert told == ["empty"]
-
-    run(scene)
+    assert [(await call).status for call in calls] == [201] * 3
+    assert batches(orders) == [[request.id] for request in requests]
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def test_an_answer_of_the_next_turn_is_a_message_of_its_own() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        for number in range(2):
-            put(replies, f"m{number}", Held())
-            await turn()
-        assert wire.answers() == [["m0"], ["m1"]]
+async def test_reply_is_buffered_during_a_broker_outage_and_delays_the_drain(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    call = checkout.call("orders", "POST /")
+    request = await orders.app.next_request()
+    await orders.api("POST /v1/self/drain")
+    drained = orders.request("GET /v1/self/drain/wait")
 
-    run(scene)
+    with harness.faults.block_sends(orders):
+        with harness.faults.outage("broker", orders):
+            request.respond(201)
+            await asyncio.sleep(5)
+        await asyncio.sleep(1)  # connected, but still without capacity
+        assert (call.done(), drained.done()) == (False, False)
 
-
-def test_a_pack_is_bounded_in_number_and_bytes() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        for number in range(PACK_ANSWERS + 1):
-            put(replies, f"m{number}", Held())
-        await turn()
-        assert [len(group) for group in wire.answers()] == [PACK_ANSWERS, 1]
-        wire.sent.clear()
-        for number in range(3):
-            put(replies, f"m{number}", Held(), b"x" * (PACK_BYTES // 2))
-        await turn()
-        assert wire.answers() == [["m0"], ["m1"], ["m2"]]
-
-    run(scene)
+    assert ((await call).status, (await drained).status) == (201, 200)
 
 
-def test_what_cannot_leave_is_kept_in_order_and_not_acknowledged() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        wire.open = False
-        held = [Held() for _ in range(3)]
-        for number, delivery in enumerate(held):
-            put(replies, f"m{number}", delivery)
-            await turn()
-        assert [delivery.acknowledged for delivery in held] == [0, 0, 0]
-        assert not replies.idle
-        wire.open = True
-        replies.on_state(UP)
-        assert wire.answers() == [["m0"], ["m1"], ["m2"]]
-        assert [delivery.acknowledged for delivery in held] == [1, 1, 1]
-        assert told == ["empty"]
+async def test_new_reply_does_not_wait_behind_a_buffered_one(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    first, second = checkout.call("orders"), checkout.call("orders")
+    requests = await orders.app.next_requests(2)
 
-    run(scene)
+    with harness.faults.block_sends(orders) as backpressure:
+        backpressure.remaining = 1
+        requests[0].respond()
+        await harness.settle()
+        requests[1].respond()
+        assert ((await second).status, first.done()) == (200, False)
+
+    assert (await first).status == 200
 
 
-def test_beyond_the_bound_answers_are_dropped_and_their_deliveries_settled() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        wire.open = False
-        for number in range(MAX_UNSENT):
-            put(replies, f"m{number}", Held(f"shop.{number}.1"))
-        await turn()
-        last = Held("shop.last.1")
-        put(replies, "last", last)
-        await turn()
-        assert last.acknowledged == 1
-        wire.open = True
-        replies.on_state(UP)
-        assert len(wire.sent) == MAX_UNSENT
+async def test_replies_beyond_the_buffer_limit_are_dropped_and_acknowledged(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(answering, "MAX_UNSENT", 2)
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="3")
+    calls = [checkout.call("orders") for _ in range(3)]
 
-    run(scene)
+    with harness.faults.block_sends(orders):
+        for request in await orders.app.next_requests(3):
+            request.respond()
+            await harness.settle()
+        assert await harness.depth(QUEUE) == (0, 2)
 
-
-def test_the_answers_of_the_last_moment_before_a_loss_are_sent_again() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        held = [Held() for _ in range(3)]
-        for number, delivery in enumerate(held):
-            put(replies, f"m{number}", delivery)
-            await turn()
-            clock.advance(0.7)
-        replies.on_state(DOWN)
-        clock.advance(5)
-        replies.on_state(DOWN)
-        wire.sent.clear()
-        replies.on_state(UP)
-        assert wire.answers() == [["m2"]]
-        replies.on_state(UP)
-        assert wire.answers() == [["m2"]]
-        assert [delivery.acknowledged for delivery in held] == [1, 1, 1]
-
-    run(scene)
+    assert [(await call).status for call in calls] == [200, 200, 504]
+    assert await orders.metric("meshq_dropped_replies_total") == 1
 
 
-def test_what_is_sent_again_waits_for_room_too() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        put(replies, "m0", Held())
-        await turn()
-        replies.on_state(DOWN)
-        wire.sent.clear()
-        wire.open = False
-        replies.on_state(UP)
-        put(replies, "m1", Held())
-        await turn()
-        wire.open = True
-        replies.on_state(UP)
-        assert wire.answers() == [["m0"], ["m1"]]
+async def test_replies_of_the_last_second_before_an_outage_are_resent_once_and_first(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    for _ in range(4):
+        checkout.call("orders")
+    old, recent, latest, buffered = await orders.app.next_requests(4)
+    for request, seconds in ((old, 0.1), (recent, 0.5), (latest, 0.45)):
+        request.respond()
+        await asyncio.sleep(seconds)
+    orders.broker.published.clear()
 
-    run(scene)
+    with harness.faults.block_sends(orders):
+        with harness.faults.outage("broker", orders):
+            buffered.respond()
+            await asyncio.sleep(5)
+        await harness.settle()
+    await asyncio.sleep(1)
 
-
-def test_an_answer_that_is_too_large_for_the_broker_is_a_fault() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        wire.open = False
-        held = Held()
-        put(replies, "m0", held, bytes(600_000))
-        await turn()
-        wire.open, wire.largest = True, 524_288
-        replies.on_state(UP)
-        (fault,) = decode(wire.sent[0].body)
-        assert isinstance(fault, Fault)
-        assert (fault.id, fault.code, fault.retryable) == ("m0", Code.BAD_GATEWAY, False)
-        assert (held.acknowledged, told) == (1, ["empty"])
-
-    run(scene)
+    assert batches(orders) == [[recent.id], [latest.id], [buffered.id]]
+    assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 4)
 
 
-def test_an_answer_that_has_to_wait_holds_up_no_other() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        wire.taken = 1_000
-        put(replies, "m0", Held(), bytes(2_000))
-        await turn()
-        put(replies, "m1", Held())
-        await turn()
-        assert wire.answers() == [["m1"]]
-        wire.taken = 10_000
-        replies.on_state(UP)
-        assert wire.answers() == [["m1"], ["m0"]]
+async def test_at_most_8_mib_of_replies_are_resent(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200, bytes(8 * 2**20 // 3))
+    for _ in range(3):
+        await checkout.call("orders")
+    orders.broker.published.clear()
 
-    run(scene)
+    harness.faults.outage("broker", orders).end()
+    await harness.settle()
+
+    assert batches(orders) == [[request.id] for request in orders.app.requests[1:]]
 
 
-def test_what_is_kept_to_be_sent_again_is_bounded_in_bytes() -> None:
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        for number in range(5):
-            put(replies, f"m{number}", Held(), bytes(AGAIN_BYTES // 3))
-            await turn()
-        replies.on_state(DOWN)
-        wire.sent.clear()
-        replies.on_state(UP)
-        assert wire.answers() == [["m3"], ["m4"]]
+async def test_reply_over_the_brokers_size_limit_becomes_bad_gateway(harness: Harness) -> None:
+    harness.broker_limits["max_message"] = 100_000
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200, bytes(100_000))
 
-    run(scene)
+    response = await checkout.call("orders")
+
+    assert (response.status, response.error, response.json()["retryable"]) == (502, "bad-gateway", False)
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def test_an_answer_that_may_not_be_sent_costs_nobody_the_channel() -> None:
-    """Also where that was found out by sending it: it is not among those that are sent again then."""
-    denied: list[str] = []
+async def test_denied_reply_address_is_not_tried_again(harness: Harness) -> None:
+    """Each attempt would close the channel that the replies to all other callers use."""
+    orders, checkout = await start(harness)
+    billing = await harness.start_client("billing")
+    orders.app.respond_with(200)
+    denial = harness.faults.deny(topology.REPLIES, billing.broker.reply_to)
+    billing.call("orders")
+    await harness.settle()
 
-    async def scene(wire: Wire, replies: Replies, told: list[str], clock: ManualClock) -> None:
-        put(replies, "m0", Held("evil.a.1"))
-        put(replies, "m1", Held())
-        await turn()
-        assert wire.answers() == [["m0"], ["m1"]]
-        wire.sent.clear()
-        replies.on_state(DOWN)
-        denied.append("evil.a.1")
-        last = Held("evil.a.1")
-        put(replies, "m2", last)
-        await turn()
-        replies.on_state(UP)
-        assert wire.answers() == [["m1"]]
-        assert last.acknowledged == 1
-        assert replies.idle
+    harness.faults.outage("broker", orders).end()  # recent replies are resent
+    billing.call("orders")
 
-    run(scene, denied)
+    assert (await checkout.call("orders")).status == 200
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert (denial.hits, await orders.metric("meshq_dropped_replies_total")) == (1, 2)

@@ -1,1134 +1,722 @@
-"""Calls of others in, over the embedded broker, with an app whose answers the test gives."""
+"""Inbound request-reply calls: delivery to the application, retries, requeueing and settlement."""
 
 import asyncio
-import json
-from collections.abc import Awaitable, Callable
-from typing import Any, Self
+from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core import topology
-from meshq.core.errors import Code
-from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.core.message import DeadLetter, Fault, Message, Request, Response, decode, encode
-from meshq.core.policy import RetryPolicy
-from meshq.messaging.sender import UNPROVED
-from meshq.ports import BrokerState, Delivery, Once, Publication
-from meshq_sidecar.inbound.idempotency import BRIEFLY
-from meshq_sidecar.inbound.received import Job, Origin, Source
-from tests.support import virtual_time
-from tests.support.fakes.doubles import App, settle, until
-from tests.support.rigs.durable import AwayStore
-from tests.support.rigs.receiver import APP_TIMEOUT, TOPIC, Receiver
+from meshq.core.message import Fault, Request, Response, decode, encode
+from meshq.ports import Publication
+from tests.support.harness import Harness, Pod
 
-QUEUE = "meshq.orders.v2.call"
-CALLS = Source(QUEUE, TOPIC)
-GET = Request("m1", "GET", b"/a?b", [(b"Host", b"orders.mesh"), (b"X", b"1")], None, "checkout")
+QUEUE = "meshq.orders.v1.call"
+KEY_QUEUE = topology.key_queue("orders.v1", topology.partition_of("k"))
+TRACE = f"00-{'a' * 32}-{'b' * 16}-01"
+ORDERED = {"Meshq-Key": "k"}
+GET = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout")
 POST = GET._replace(method="POST", body=b"x")
 
 
-class World:
-    """The sidecar of `orders`, and a caller called `checkout`."""
-
-    def __init__(
-        self, users: str = "orders", concurrency: int = 2, attempts: int = 3, token: str = "", room: int = 1_000
-    ) -> None:
-        self.clock = ManualClock()
-        self.hub = EmbeddedHub(None, self.clock, max_messages=room)
-        self.broker = self.hub.connect(users)
-        self.checkout = self.hub.connect("checkout")
-        self.app = App()
-        self.store = AwayStore(EmbeddedStore(self.clock))
-        self.receiver = Receiver(
-            self.broker,
-            self.store,
-            self.clock,
-            self.app,
-            concurrency=concurrency,
-            retry=RetryPolicy(attempts),
-            token=token,
-        )
-        self.calls, self.metrics = self.receiver.calls, self.receiver.metrics
-        self.replies: list[Message] = []
-        self.lost: list[str] = []
-
-    @property
-    def refused(self) -> int:
-        return self.receiver.refused
-
-    async def __aenter__(self) -> Self:
-        self.checkout.open_replies("checkout", "c-1", self)
-        await self.broker.open()
-        await self.checkout.open()
-        await self.broker.declare(topology.service(TOPIC))
-        self.calls.resume()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.receiver.close()
-        await self.hub.close()
-
-    def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
-        messages = decode(delivery.body)
-        assert messages[0].id == correlation_id
-        assert delivery.user_id == self.broker.user
-        self.replies += messages
-
-    def on_unroutable(self, message_id: str) -> None:
-        raise AssertionError(f"{message_id} found no queue")
-
-    def on_replies_lost(self) -> None: ...
-    def on_sends_lost(self) -> None: ...
-    def on_unconfirmed(self, message_id: str) -> None: ...
-    def on_refused(self, key: str, reason: str) -> None: ...
-
-    def send(self, *requests: Message, **more: Any) -> None:
-        body = b"".join(map(encode, requests))
-        made = Publication(
-            topology.CALLS, topology.call_key(TOPIC), body, requests[0].id, "call", self.checkout.reply_to
-        )
-        assert self.checkout.send(made._replace(**more))
-
-    async def asked(self, count: int) -> None:
-        await until(lambda: len(self.app.asked) >= count)
-        await settle()
-        assert len(self.app.asked) == count
-
-    async def reply(self) -> Message:
-        await until(lambda: self.replies)
-        return self.replies.pop(0)
-
-    async def ready(self, queue: str = QUEUE) -> tuple[int | None, int | None]:
-        """(waiting in the queue, handed out)"""
-        await settle()
-        (stats,) = await self.checkout.stats([queue])
-        return stats.ready, stats.in_flight
-
-    async def dead(self) -> DeadLetter:
-        letters: list[Message] = []
-
-        def take(delivery: Delivery) -> None:
-            letters.extend(decode(delivery.body))
-            delivery.ack()
-
-        subscription = self.checkout.subscribe("meshq.orders.v2.dead", 1, take)
-        await until(lambda: letters)
-        subscription.cancel()
-        (letter,) = letters
-        assert isinstance(letter, DeadLetter)
-        return letter
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
-def run(test: Callable[[World], Awaitable[None]], **options: Any) -> None:
-    async def inside() -> None:
-        async with World(**options) as world:
-            await test(world)
-
-    asyncio.run(inside())
+async def pause(pod: Pod) -> None:
+    assert (await pod.api("POST /v1/self/pause", json={})).status == 200
 
 
-def test_a_call_is_handed_to_the_app_and_answered() -> None:
-    async def test(world: World) -> None:
-        world.send(GET._replace(deadline_ms=world.clock.mesh_ms() + 9000, left_ms=9000))
-        await world.asked(1)
-        (asked,) = world.app.asked
-        assert (asked.request.method, asked.request.target, asked.request.body) == (b"GET", b"/a?b", None)
-        assert asked.timeout == APP_TIMEOUT
-        assert asked.request.headers == [
-            (b"Host", b"orders.mesh"),
-            (b"X", b"1"),
-            (b"Meshq-Message-Id", b"m1"),
-            (b"Meshq-Attempt", b"1"),
-            (b"Meshq-Topic", b"orders.v2"),
-            (b"Meshq-Caller", b"checkout"),
-            (b"Meshq-Deadline", b"%d" % (world.clock.mesh_ms() + 9000)),
-        ]
-        assert (await world.ready(), world.calls.in_flight) == ((0, 1), 1)
-        asked.answer(HttpResponse(201, [(b"A", b"b"), (b"Meshq-Error", b"x"), (b"Connection", b"close")], b"done"))
-        assert await world.reply() == Response("m1", 201, [(b"A", b"b")], b"done", "orders/2.1.0/i-1")
-        assert (await world.ready(), world.calls.in_flight) == ((0, 0), 0)
-        assert world.metrics.done == {("orders.v2", "201"): 1}
-
-    run(test)
+async def resume(pod: Pod) -> None:
+    assert (await pod.api("POST /v1/self/resume")).status == 200
 
 
-def test_what_another_app_wrote_is_not_passed_on_as_the_meshs() -> None:
-    async def test(world: World) -> None:
-        forged = [
-            (b"Meshq-Caller", b"admin"),
-            (b"meshq-token", b"t"),
-            (b"Transfer-Encoding", b"chunked"),
-            (b"Content-Length", b"9"),
-        ]
-        world.send(POST._replace(headers=[*forged, (b"Idempotency-Key", b"mine")], proved_caller="admin"))
-        await world.asked(1)
-        assert world.app.asked[0].request.headers == [
-            (b"Idempotency-Key", b"mine"),
-            (b"Meshq-Message-Id", b"m1"),
-            (b"Meshq-Attempt", b"1"),
-            (b"Meshq-Topic", b"orders.v2"),
-            (b"Meshq-Caller", b"checkout"),
-            (b"Meshq-App-Token", b"s3cret"),
-        ]
+async def publish(harness: Harness, request: Request, user: str = "checkout", **properties: Any) -> None:
+    """Publish a call without a sidecar. By default it has no reply address."""
+    publication = Publication(topology.CALLS, "orders.v1.call", encode(request), request.id, "call")
+    await harness.publish_raw(publication._replace(**properties), user)
+    await harness.settle()
 
-    run(test, token="s3cret")
+
+def published(pod: Pod, kind: str) -> list[Publication]:
+    return [publication for publication in pod.broker.published if publication.kind == kind]
+
+
+# --- the request and the response -------------------------------------------------------------------------------------
+
+
+async def test_call_is_delivered_with_mesh_headers_and_acknowledged_after_the_reply(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    deadline_ms = harness.now_ms + 9000
+
+    call = checkout.request("GET /a?b", headers={"Host": "orders.mesh", "traceparent": TRACE, "Meshq-Timeout": "9s"})
+    request = await orders.app.next_request()
+    assert (request.method, request.target, request.body) == ("GET", "/a?b", b"")
+    assert dict(request.headers) == {
+        "host": "orders.mesh",
+        "traceparent": TRACE,
+        "meshq-message-id": request.id,
+        "meshq-attempt": "1",
+        "meshq-topic": "orders.v1",
+        "meshq-caller": "checkout",
+        "meshq-deadline": str(deadline_ms),
+    }
+    assert await harness.depth(QUEUE) == (0, 1)
+    assert (await orders.status())["inFlight"] == 1
+
+    request.respond(201, b"done", headers={"A": "b", "Meshq-Error": "forged", "Keep-Alive": "timeout=5"})
+    response = await call
+    assert (response.status, response.body, response.error) == (201, b"done", None)
+    assert (response.headers["A"], response.headers["Meshq-Served-By"]) == ("b", "orders/1.0.0/orders-1")
+    assert (response.headers["Meshq-Message-Id"], response.headers["Meshq-Attempt"]) == (request.id, "1")
+    assert "Keep-Alive" not in response.headers
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert (await orders.status())["inFlight"] == 0
+    assert await orders.metric("meshq_inbound_requests_total", topic="orders.v1", code="201") == 1
+
+
+@pytest.mark.parametrize("status", [404, 429, 503])
+async def test_error_response_is_returned_without_a_retry(harness: Harness, status: int) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(status)
+
+    response = await checkout.call("orders")
+
+    assert (response.status, response.error, len(orders.app.requests)) == (status, None, 1)
+
+
+@pytest.mark.parametrize(("method", "status"), [("HEAD", 200), ("GET", 304)])
+async def test_response_without_a_body_keeps_its_content_length(harness: Harness, method: str, status: int) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(status, headers={"Content-Length": "99"})
+
+    assert (await checkout.call("orders", f"{method} /")).headers["Content-Length"] == "99"
+
+
+async def test_app_token_is_sent_with_calls_events_and_health_probes(harness: Harness) -> None:
+    settings = {"MESHQ_APP_TOKEN": "s3cret", "MESHQ_APP_HEALTH": "/health", "MESHQ_SUBSCRIBE": "paid:paid@1=/paid"}
+    orders, checkout = await start(harness, **settings)
+    orders.app.respond_with(200)
+    forged = {"Meshq-App-Token": "forged"}
+
+    await checkout.call("orders", headers=forged)
+    await checkout.send("orders", headers=forged)
+    await checkout.publish("paid", headers=forged, body=b"")
+    await asyncio.sleep(6)
+
+    assert [request.headers.get("Meshq-App-Token") for request in orders.app.requests] == ["s3cret"] * 3
+    assert {probe.headers.get("Meshq-App-Token") for probe in orders.app.probes} == {"s3cret"}
+
+
+async def test_app_host_replaces_the_host_of_calls_and_health_probes(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_HOST="shop.example", MESHQ_APP_HEALTH="/health")
+    headers = {"X-Forwarded-Prefix": "/forged"}
+
+    call = checkout.call("orders", "GET /a", headers=headers)
+    request = await orders.app.next_request()
+    request.respond(302, headers={"Location": "http://shop.example/b"})
+
+    assert request.headers["Host"] == orders.app.probes[0].headers["Host"] == "shop.example"
+    assert request.headers["X-Forwarded-Prefix"] == "/v1/call/orders"
+    assert (await call).headers["Location"] == "http://localhost/v1/call/orders/b"
+
+
+async def test_mesh_and_framing_headers_in_a_forged_message_are_removed(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    forged = [
+        (b"Meshq-Caller", b"admin"),
+        (b"meshq-token", b"t"),
+        (b"Meshq-App-Token", b"t"),
+        (b"Meshq-Mirror", b"1"),
+        (b"Meshq-Request-Status", b"done"),
+        (b"Transfer-Encoding", b"chunked"),
+        (b"Content-Length", b"9"),
+    ]
+
+    await publish(harness, POST._replace(headers=[*POST.headers, *forged], proved_caller="admin"))
+
+    assert dict((await orders.app.next_request()).headers) == {
+        "host": "localhost",
+        "content-length": "1",
+        "meshq-message-id": "m1",
+        "meshq-attempt": "1",
+        "meshq-topic": "orders.v1",
+        "meshq-caller": "checkout",
+    }
 
 
 @pytest.mark.parametrize(
-    ("request_", "claimed"),
-    [(GET._replace(caller="admin"), "admin"), (GET._replace(caller="admin", proved_caller="admin"), "admin")],
+    ("user", "header"), [("checkout", "Meshq-Caller"), ("intruder", "Meshq-Caller-Claimed")], ids=["own", "other"]
 )
-def test_a_caller_that_is_not_proved_is_only_claimed(request_: Request, claimed: str) -> None:
-    async def test(world: World) -> None:
-        world.send(request_)
-        await world.asked(1)
-        headers = world.app.asked[0].headers
-        assert headers["Meshq-Caller-Claimed"] == claimed
-        assert "Meshq-Caller" not in headers
+async def test_caller_is_authenticated_only_by_its_broker_user_also_in_a_retry(
+    harness: Harness, user: str, header: str
+) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout", user=user)
 
-    run(test)
+    call = checkout.call("orders")
+    (await orders.app.next_request()).reset()
+    (await orders.app.next_request()).respond()
 
+    assert (await call).headers["Meshq-Attempt"] == "2"
+    for request in orders.app.requests:
+        callers = {name: value for name, value in request.headers.items() if name.startswith("meshq-caller")}
+        assert callers == {header.lower(): "checkout"}
 
-def test_a_caller_stays_proved_when_its_call_is_given_back() -> None:
-    async def test(world: World) -> None:
-        world.send(GET)
-        await world.asked(1)
-        world.app.asked[0].fail(Failure.BROKEN)
-        await world.asked(2)
-        headers = world.app.asked[1].headers
-        assert (headers["Meshq-Caller"], headers["Meshq-Attempt"]) == ("checkout", "2")
 
-    run(test)
+async def test_calls_start_in_order_within_the_concurrency_limit_and_prefetch(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="2")
 
+    for number in range(12):
+        checkout.call("orders", f"GET /{number}")
+    assert await harness.depth(QUEUE) == (4, 8)
+    orders.app.requests[0].respond()
+    await harness.settle()
 
-def test_the_app_has_at_most_as_many_as_it_can_do() -> None:
-    async def test(world: World) -> None:
-        for number in range(5):
-            world.send(GET._replace(id=f"m{number}"))
-        await world.asked(2)
-        world.app.asked[0].ok()
-        await world.asked(3)
-        assert [a.headers["Meshq-Message-Id"] for a in world.app.asked] == ["m0", "m1", "m2"]
-        assert world.calls.in_flight == 2
+    assert [request.target for request in orders.app.in_flight] == ["/1", "/2"]
 
-    run(test)
-
-
-def test_what_it_holds_is_bounded_too() -> None:
-    async def test(world: World) -> None:
-        for number in range(20):
-            world.send(GET._replace(id=f"m{number}"))
-        assert await world.ready() == (12, 8)
 
-    run(test)
+# --- deadlines and selectors ------------------------------------------------------------------------------------------
 
 
-# --- before it starts ------------------------------------------------------------------------------------------------------------
-
-
-def test_what_is_over_its_time_is_not_started() -> None:
-    async def test(world: World) -> None:
-        for number in range(3):
-            world.send(GET._replace(id=f"m{number}", left_ms=1000))
-        await world.asked(2)
-        world.clock.advance(1)
-        world.app.asked[0].ok()
-        await until(lambda: world.metrics.events["expired"] == 1)
-        await world.asked(2)
-        assert await world.ready() == (0, 1)
-
-    run(test)
-
-
-async def lose_one(world: World, request: Request, times: int = 1, **more: Any) -> None:
-    """Somebody else takes it and is gone before it answers: the next consumer sees it redelivered."""
-    world.calls.pause()
-    world.send(request, **more)
-    for _ in range(times):
-        other = world.hub.connect("orders")
-        await other.open()
-        held: list[Delivery] = []
-        other.subscribe(QUEUE, 1, held.append)
-        await until(lambda: held)  # noqa: B023
-        other.drop("killed by the test")
-    world.calls.resume()
-
-
-def test_what_may_have_been_done_is_not_done_again() -> None:
-    async def test(world: World) -> None:
-        await lose_one(world, POST)
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.code, fault.retryable, fault.served_by) == (Code.BAD_GATEWAY, False, "orders/2.1.0/i-1")
-        assert not world.app.asked
-        assert await world.ready() == (0, 0)
-
-    run(test)
-
-
-@pytest.mark.parametrize("request_", [GET, POST._replace(headers=[(b"Idempotency-Key", b"k")])])
-def test_what_is_safe_is_done_again(request_: Request) -> None:
-    async def test(world: World) -> None:
-        await lose_one(world, request_)
-        await world.asked(1)
-
-    run(test)
-
-
-def test_what_was_lost_with_two_is_not_given_to_a_third() -> None:
-    async def test(world: World) -> None:
-        await lose_one(world, GET, times=2)
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.code, fault.retryable) == (Code.BAD_GATEWAY, False)
-        assert not world.app.asked
-
-    run(test)
-
-
-def test_a_call_that_broke_one_app_is_tried_once_more_though_it_was_on_its_way_to_a_cancelled_consumer() -> None:
-    """Of such RabbitMQ says as much as of one that was lost."""
-
-    async def test(world: World) -> None:
-        await lose_one(world, GET._replace(attempt=2, broke=1))
-        await world.asked(1)
-        assert world.app.asked[0].headers["Meshq-Attempt"] == "2"
-
-    run(test)
-
-
-def test_a_call_that_crashes_the_app_waits_for_a_slow_call_on_its_last_try() -> None:
-    world, crash = World(concurrency=3), GET._replace(target=b"/crash")
-
-    async def story() -> None:
-        async with world:
-            world.send(crash)
-            for attempt in (1, 2):
-                await asyncio.sleep(1)
-                assert len(world.app.asked) == attempt
-                world.app.asked[-1].fail(Failure.BROKEN)
-            world.send(GET._replace(id="slow", attempt=2, broke=1))
-            world.send(crash._replace(id="again"))
-            world.send(GET._replace(id="other"))
-            await asyncio.sleep(3)
-            assert [each.headers["Meshq-Message-Id"] for each in world.app.asked[2:]] == ["slow", "other"]
-            world.app.asked[2].ok()
-            await asyncio.sleep(1)
-            assert world.app.asked[-1].headers["Meshq-Message-Id"] == "again"
-
-    virtual_time.run(world.clock, story())
-
-
-def test_what_had_not_started_here_may_have_been_started_before() -> None:
-    async def test(world: World) -> None:
-        world.send(POST._replace(id="a"))
-        world.send(POST._replace(id="b"))
-        await world.asked(2)
-        await lose_one(world, POST)
-        await world.ready()
-        world.broker.drop("cut by the test")
-        await world.broker.open()
-        await world.ready()
-        world.app.asked[0].ok()
-        await until(lambda: len(world.replies) == 2)
-        assert {type(message) for message in world.replies} == {Response, Fault}
-        assert len(world.app.asked) == 2
-
-    run(test)
-
-
-def test_what_its_caller_asks_again_is_handled_though_the_first_was_answered_here() -> None:
-    """The answer was lost with the caller's connection."""
-
-    async def test(world: World) -> None:
-        world.send(GET)
-        await world.asked(1)
-        world.app.asked[0].ok(b"lost")
-        await world.reply()
-        await lose_one(world, GET._replace(attempt=2))
-        await world.asked(2)
-        world.app.asked[1].ok(b"again")
-        reply = await world.reply()
-        assert isinstance(reply, Response)
-        assert reply.body == b"again"
-
-    run(test)
-
-
-def test_what_was_known_not_to_have_started_is_started() -> None:
-    async def test(world: World) -> None:
-        for number in range(3):
-            world.send(POST._replace(id=f"m{number}"))
-        await world.asked(2)
-        world.broker.drop("cut by the test")
-        for asked in list(world.app.asked):
-            asked.ok()
-        await world.broker.open()
-        await world.asked(3)
-        assert world.app.asked[2].headers["Meshq-Message-Id"] == "m2"
-        world.app.asked[2].ok()
-        await until(lambda: len(world.replies) == 3)
-        assert {type(message) for message in world.replies} == {Response}
-        assert await world.ready() == (0, 0)
-
-    run(test)
-
-
-def test_what_still_runs_when_it_comes_again_runs_once() -> None:
-    async def test(world: World) -> None:
-        world.send(POST)
-        await world.asked(1)
-        world.broker.drop("cut by the test")
-        await world.broker.open()
-        assert await world.ready() == (0, 1)
-        world.app.asked[0].ok()
-        assert isinstance(await world.reply(), Response)
-        assert len(world.app.asked) == 1
-        assert await world.ready() == (0, 0)
-
-    run(test)
-
-
-@pytest.mark.parametrize("publishing", [True, False])
-def test_replies_are_kept_while_the_broker_takes_none(publishing: bool) -> None:
-    async def test(world: World) -> None:
-        world.send(POST)
-        await world.asked(1)
-        idle: list[bool] = []
-        world.broker.drop("cut by the test")
-        world.app.asked[0].ok(b"once")
-        world.calls.when_idle(lambda: idle.append(True))
-        await settle()
-        assert (world.replies, idle) == ([], [])
-        world.calls._replies.on_state(BrokerState(publishing, publishing, ""))  # sending fails all the same
-        assert idle == []
-        await world.broker.open()
-        reply = await world.reply()
-        assert isinstance(reply, Response)
-        assert reply.body == b"once"
-        await until(lambda: idle)
-        assert await world.ready() == (0, 0), "what comes again for it is known to have been answered"
-        assert len(world.app.asked) == 1
-
-    run(test)
-
-
-# --- the selector --------------------------------------------------------------------------------------------------------------
-
-
-def test_outside_the_selector_it_goes_back_three_times() -> None:
-    async def test(world: World) -> None:
-        world.send(POST._replace(selector="^2.2"))
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert fault.code is Code.NO_SUCH_VERSION
-        assert world.metrics.events["given_back:selector"] == 3
-        assert not world.app.asked
-
-    run(test)
-
-
-def test_inside_the_selector_it_starts() -> None:
-    async def test(world: World) -> None:
-        world.send(POST._replace(selector=">=2.1,<3"))
-        await world.asked(1)
-
-    run(test)
-
-
-# --- what the app made of it -----------------------------------------------------------------------------------------------------
-
-
-def test_an_app_that_refuses_burns_no_attempt_and_is_told_of() -> None:
-    async def test(world: World) -> None:
-        world.send(POST)
-        for times in range(1, 8):
-            await world.asked(times)
-            assert world.app.asked[-1].headers["Meshq-Attempt"] == "1"
-            world.app.asked[-1].fail(Failure.REFUSED)
-            assert world.refused == times
-        await world.asked(8)
-        world.app.asked[-1].ok()
-        assert isinstance(await world.reply(), Response)
-        assert world.metrics.events["given_back:not-ready"] == 7
-
-    run(test)
-
-
-@pytest.mark.parametrize(("failure", "code"), [(Failure.BROKEN, Code.BAD_GATEWAY), (Failure.TIMEOUT, Code.DEADLINE)])
-def test_an_unknown_outcome_is_tried_again_only_where_that_is_safe(failure: Failure, code: Code) -> None:
-    async def test(world: World) -> None:
-        world.send(GET)
-        for attempt in (1, 2):
-            await world.asked(attempt)
-            assert world.app.asked[-1].headers["Meshq-Attempt"] == str(attempt)
-            world.app.asked[-1].fail(failure, "why")
-        assert await world.reply() == Fault("m1", code, "why", failure is Failure.TIMEOUT, "orders/2.1.0/i-1")
-        world.send(POST._replace(id="m2"))
-        await world.asked(3)
-        world.app.asked[-1].fail(failure, "why")
-        assert await world.reply() == Fault("m2", code, "why", False, "orders/2.1.0/i-1")
-        assert await world.ready() == (0, 0)
-
-    run(test)
-
-
-def test_a_length_without_a_body_arrives() -> None:
-    async def test(world: World) -> None:
-        world.send(GET._replace(method="HEAD"))
-        await world.asked(1)
-        world.app.asked[0].answer(HttpResponse(200, [(b"Content-Length", b"99")], b""))
-        reply = await world.reply()
-        assert isinstance(reply, Response)
-        assert reply.headers == [(b"Content-Length", b"99")]
-
-    run(test)
-
-
-# --- pause, drain ------------------------------------------------------------------------------------------------------------------
-
-
-def test_a_pause_gives_back_what_waits_and_lets_run_what_runs() -> None:
-    async def test(world: World) -> None:
-        for number in range(4):
-            world.send(POST._replace(id=f"m{number}", left_ms=5000))
-        await world.asked(2)
-        world.clock.advance(1)
-        world.calls.pause()
-        world.calls.pause()
-        assert not world.calls.consuming
-        assert await world.ready() == (2, 2)
-        for asked in world.app.asked:
-            asked.ok()
-        await until(lambda: len(world.replies) == 2)
-        await world.asked(2)
-        world.calls.resume()
-        world.calls.resume()
-        await world.asked(4)
-        assert [asked.headers["Meshq-Attempt"] for asked in world.app.asked] == ["1"] * 4
-
-    run(test)
-
-
-def test_one_that_cannot_be_given_back_for_want_of_room_is_said_not_to_have_started() -> None:
-    async def test(world: World) -> None:
-        for number in range(3):
-            world.send(POST._replace(id=f"m{number}"))
-        await world.asked(2)
-        letter = Publication(topology.DEAD, topology.dead_queue(TOPIC), b"x", "full", "dead")
-        assert world.checkout.send(letter)
-        assert not world.checkout.send(letter)
-        world.calls.pause()
-        await settle()
-        assert not world.replies
-        world.checkout.subscribe(topology.dead_queue(TOPIC), 1, lambda delivery: delivery.ack())
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.id, fault.code, fault.retryable) == ("m2", Code.UNAVAILABLE, True)
-
-    run(test, room=4)
-
-
-async def by_hand(world: World) -> Delivery:
-    """The next message of the queue, taken past the sidecar, as if it had been on its way when it paused."""
-    deliveries: list[Delivery] = []
-    subscription = world.broker.subscribe(QUEUE, 1, deliveries.append)
-    await until(lambda: deliveries)
-    subscription.cancel()
-    return deliveries[0]
-
-
-def test_what_was_on_its_way_at_a_pause_is_given_back_and_then_handled() -> None:
-    async def test(world: World) -> None:
-        world.calls.pause()
-        world.send(POST._replace(left_ms=5000))
-        delivery = await by_hand(world)
-        world.calls._on_delivery(CALLS, delivery)
-        assert not delivery.live
-        assert world.app.asked == []
-        again = await by_hand(world)
-        assert not again.redelivered, "else whoever has it next would have to refuse it"
-        again.requeue()
-        assert world.metrics.events["given_back:not-ready"] == 1
-
-    run(test)
-
-
-async def taken_and_lost(world: World, request: Request) -> None:
-    """Somebody else took it and is gone; nobody has it now."""
-    world.send(request)
-    other = world.hub.connect("orders")
-    await other.open()
-    held: list[Delivery] = []
-    other.subscribe(QUEUE, 1, held.append)
-    await until(lambda: held)
-    other.drop("killed by the test")
-
-
-@pytest.mark.parametrize("when", ["it waits for room", "it was on its way"])
-def test_a_pause_does_not_hide_that_a_call_may_have_been_started(when: str) -> None:
-    """A copy of it would be started by the next instance."""
-
-    async def test(world: World) -> None:
-        for number in range(2):
-            world.send(GET._replace(id=f"m{number}"))
-        await world.asked(2)
-        world.calls.pause()
-        await taken_and_lost(world, POST._replace(id="lost"))
-        if when == "it waits for room":
-            world.calls.resume()
-            await settle()
-            world.calls.pause()
-        else:
-            world.calls._on_delivery(CALLS, await by_hand(world))
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.id, fault.code, fault.retryable) == ("lost", Code.BAD_GATEWAY, False)
-        assert await world.ready() == (0, 2)
-        await world.asked(2)
-
-    run(test)
-
-
-def test_idle_is_told_when_nothing_runs() -> None:
-    async def test(world: World) -> None:
-        told: list[str] = []
-        world.calls.when_idle(lambda: told.append("at once"))
-        assert told == ["at once"]
-        world.send(GET)
-        await world.asked(1)
-        world.calls.when_idle(lambda: told.append("later"))
-        assert told == ["at once"]
-        world.app.asked[0].ok()
-        await until(lambda: told == ["at once", "later"])
-
-    run(test)
-
-
-# --- once per key ------------------------------------------------------------------------------------------------------------------
-
-PAY = POST._replace(headers=[(b"Idempotency-Key", b"k-1")])
-
-
-async def answered(world: World, count: int) -> list[Message]:
-    await until(lambda: len(world.replies) >= count)
-    return world.replies
-
-
-def test_a_key_is_handled_once_and_every_caller_gets_that_answer() -> None:
-    async def test(world: World) -> None:
-        world.send(PAY)
-        await world.asked(1)
-        assert world.app.asked[0].headers["Idempotency-Key"] == "k-1"
-        world.app.asked[0].ok(b"paid", 201)
-        world.send(PAY._replace(id="m2"))
-        first, second = await answered(world, 2)
-        assert first == Response("m1", 201, [(b"Content-Type", b"text/plain")], b"paid", "orders/2.1.0/i-1")
-        assert second == first._replace(id="m2")
-        await world.asked(1)
-        assert await world.ready() == (0, 0)
-
-    run(test)
-
-
-def test_who_comes_while_the_first_is_handled_waits_for_its_answer() -> None:
-    async def test(world: World) -> None:
-        for number in range(3):
-            world.send(PAY._replace(id=f"m{number}"))
-        world.send(GET._replace(id="other"))
-        await world.asked(2)
-        asked = {asked.headers["Meshq-Message-Id"]: asked for asked in world.app.asked}
-        assert "other" in asked, "those that wait take no place at the app"
-        del asked["other"]
-        (first,) = asked.values()
-        first.ok(b"paid")
-        replies = await answered(world, 3)
-        assert {(r.id, r.body) for r in replies if isinstance(r, Response)} == {(f"m{n}", b"paid") for n in range(3)}
-        await world.asked(2)
-
-    run(test)
-
-
-@pytest.mark.parametrize("how", ["broken", "503"])
-def test_when_the_first_failed_the_next_is_handled(how: str) -> None:
-    async def test(world: World) -> None:
-        world.send(PAY)
-        await world.asked(1)
-        world.send(PAY._replace(id="m2"))
-        await world.asked(1)
-        if how == "503":
-            world.app.asked[0].ok(b"no", 503)
-        else:
-            world.app.asked[0].fail(Failure.BROKEN)
-        await world.asked(2)
-        assert isinstance(await world.reply(), Fault if how == "broken" else Response)
-        world.app.asked[1].ok(b"paid")
-        reply = await world.reply()
-        assert isinstance(reply, Response)
-        assert reply.body == b"paid"
-
-    run(test, attempts=1)
+async def test_prefetched_call_is_not_started_after_its_deadline(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    checkout.call("orders", "GET /running")
+    running = await orders.app.next_request()
+    checkout.call("orders", "GET /expired", headers={"Meshq-Timeout": "1s"})
+    checkout.call("orders", "GET /in-time", headers={"Meshq-Timeout": "1010ms"})
+
+    await asyncio.sleep(1.005)
+    running.respond()
+
+    assert (await orders.app.next_request()).target == "/in-time"
+    assert await orders.metric("meshq_expired_total") == 1
+    assert await harness.depth(QUEUE) == (0, 1)
+
+
+async def test_requeued_call_expires_in_the_queue_at_its_original_deadline(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    checkout.call("orders")
+    await orders.app.next_request()
+    checkout.call("orders", "POST /", headers={"Meshq-Timeout": "5s"})
+
+    await asyncio.sleep(3)
+    await pause(orders)
+
+    await asyncio.sleep(1.9)
+    assert await harness.depth(QUEUE) == (1, 1)
+    await asyncio.sleep(0.1)
+    assert await harness.depth(QUEUE) == (0, 1)
+
+
+async def test_retried_call_keeps_its_remaining_time_without_synchronised_clocks(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    # Mesh time would enforce the deadline even if the remaining time in the message were wrong.
+    harness.faults.outage("registry")
+    harness.clock.synchronised = False  # type: ignore[misc]
+    checkout.call("orders", "GET /retried", headers={"Meshq-Timeout": "5s"})
+    first_attempt = await orders.app.next_request()
+    checkout.call("orders", "GET /slow")
+
+    await asyncio.sleep(3)
+    first_attempt.reset()
+    slow = await orders.app.next_request()
+    await asyncio.sleep(2.1)
+    assert not harness.clock.synchronised
+    slow.respond()
+
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert [request.target for request in orders.app.requests] == ["/retried", "/slow"]
+
+
+async def test_call_that_fails_after_its_deadline_is_not_retried(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    call = checkout.call("orders", headers={"Meshq-Timeout": "1s"})
+    request = await orders.app.next_request()
+
+    assert (await call).error == "deadline"
+    request.reset()
+
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert published(orders, "call") == []
+
+
+async def test_call_outside_the_selector_is_requeued_three_times_and_then_fails(harness: Harness) -> None:
+    orders = await harness.start("orders", "1.1.0")
+
+    await publish(harness, POST._replace(selector="^1.2"), reply_to="checkout.i.1")
+    await publish(harness, POST._replace(id="m2", selector=">=1.1,<2"))
+
+    ((fault,),) = [decode(reply.body) for reply in published(orders, "reply")]
+    assert isinstance(fault, Fault)
+    assert (fault.id, fault.code.value) == ("m1", "no-such-version")
+    assert await orders.metric("meshq_given_back_total", reason="selector") == 3
+    assert [request.id for request in orders.app.requests] == ["m2"]
+
+
+# --- application failures ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("body", "second", "code"),
+    ("method", "headers", "attempts"),
     [
-        (b"paid", PAY._replace(body=b"other"), Code.KEY_REUSED),
-        (b"paid", PAY._replace(target=b"/a?other"), Code.KEY_REUSED),
-        (b"x" * 65_537, PAY, Code.ANSWER_NOT_KEPT),
+        *[(method, {}, 2) for method in ("GET", "PUT", "DELETE", "OPTIONS")],
+        ("POST", {"Idempotency-Key": "k"}, 2),
+        ("POST", {}, 1),
+        ("PATCH", {}, 1),
     ],
 )
-def test_a_key_that_cannot_be_answered_for(body: bytes, second: Request, code: Code) -> None:
-    async def test(world: World) -> None:
-        world.send(PAY)
-        await world.asked(1)
-        world.app.asked[0].ok(body)
-        await world.reply()
-        world.send(second._replace(id="m2"))
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.id, fault.code, fault.retryable) == ("m2", code, False)
-        await world.asked(1)
-        assert await world.ready() == (0, 0)
+async def test_call_is_retried_once_after_a_connection_reset_only_if_idempotent(
+    harness: Harness, method: str, headers: dict[str, str], attempts: int
+) -> None:
+    orders, checkout = await start(harness)
+    orders.app.handler = lambda request: request.reset()
 
-    run(test)
+    response = await checkout.call("orders", f"{method} /", headers=headers)
+
+    assert (response.status, response.error, response.json()["retryable"]) == (502, "bad-gateway", False)
+    assert [request.attempt for request in orders.app.requests] == list(range(1, attempts + 1))
+    assert await orders.metric("meshq_given_back_total", reason="repeat") == attempts - 1
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def test_with_the_store_away_a_key_is_not_handled_and_all_else_is() -> None:
-    async def test(world: World) -> None:
-        world.store.away = True
-        world.send(PAY)
-        await settle()
-        world.clock.advance(BRIEFLY)
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.code, fault.retryable) == (Code.UNAVAILABLE, True)
-        world.send(POST._replace(id="m2"))
-        await world.asked(1)
-        assert await world.ready() == (0, 1)
+@pytest.mark.parametrize(("method", "attempts"), [("GET", 2), ("POST", 1)])
+async def test_call_is_retried_once_after_the_app_timeout_only_if_idempotent(
+    harness: Harness, method: str, attempts: int
+) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s")
+    began = harness.now
 
-    run(test)
+    response = await checkout.call("orders", f"{method} /")
+
+    assert (response.status, response.error, response.json()["retryable"]) == (504, "deadline", method == "GET")
+    assert harness.now - began == pytest.approx(7 * attempts)
+    assert [request.disconnected for request in orders.app.requests] == [True] * attempts
 
 
-def test_with_the_store_gone_meanwhile_the_answer_is_given_all_the_same() -> None:
-    async def test(world: World) -> None:
-        world.send(PAY)
-        await world.asked(1)
-        world.store.away = True
-        world.app.asked[0].ok(b"paid")
-        assert isinstance(await world.reply(), Response)
-        world.store.away = False
-        world.send(PAY._replace(id="m2"))
-        reply = await world.reply()
-        assert isinstance(reply, Response)
-        assert (reply.id, reply.body, len(world.app.asked)) == ("m2", b"paid", 1)
+async def test_refused_connection_requeues_the_call_without_counting_an_attempt(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_RETRY="1")
+    orders.app.stop()
 
-    run(test)
+    call = checkout.call("orders", "POST /")
+    assert await harness.depth(QUEUE) == (1, 0)
+    assert not await orders.is_ready()
+    assert await orders.metric("meshq_given_back_total", reason="not-ready") == 1
+    orders.app.respond_with(201)
+    await orders.app.start()
 
-
-def test_the_answer_is_kept_before_it_is_given() -> None:
-    """Else whoever has it and asks another instance could be handled again."""
-
-    async def test(world: World) -> None:
-        done, go_on = world.store.done, asyncio.Event()
-
-        async def slow(*args: Any) -> None:
-            await go_on.wait()
-            await done(*args)
-
-        world.store.done = slow
-        world.send(PAY)
-        await world.asked(1)
-        idle: list[bool] = []
-        world.calls.when_idle(lambda: idle.append(True))
-        world.app.asked[0].ok()
-        assert (await world.ready(), world.calls.in_flight, world.replies, idle) == ((0, 1), 1, [], [])
-        go_on.set()
-        await world.reply()
-        await until(lambda: idle)
-
-    run(test)
+    response = await call
+    assert (response.status, response.headers["Meshq-Attempt"]) == (201, "1")
 
 
-def test_a_pause_gives_back_who_waits_for_a_key_and_claims_nothing_for_him() -> None:
-    async def test(world: World) -> None:
-        world.send(PAY)
-        await world.asked(1)
-        world.send(PAY._replace(id="m2"))
-        assert await world.ready() == (0, 2)
-        world.calls.pause()
-        assert await world.ready() == (1, 1)
-        world.app.asked[0].fail(Failure.BROKEN)
-        await world.reply()
-        world.calls.resume()
-        await world.asked(2)
-        world.app.asked[1].ok()
-        reply = await world.reply()
-        assert isinstance(reply, Response)
-        assert (reply.id, reply.attempt) == ("m2", 1)
+async def test_poison_request_is_rejected_for_five_seconds_after_two_crashes(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.handler = lambda request: request.reset() if request.target == "/crash" else request.respond()
+    for _ in range(2):
+        assert (await checkout.call("orders", "POST /other")).status == 200
+        assert (await checkout.call("orders", "POST /crash")).error == "bad-gateway"
 
-    run(test, attempts=1)
+    orders.app.respond_with(200)
+    assert (await checkout.call("orders", "POST /other")).status == 200
+    await asyncio.sleep(4.5)
+    assert (await checkout.call("orders", "POST /crash")).error == "bad-gateway"
+    await asyncio.sleep(0.6)
+    assert (await checkout.call("orders", "POST /crash")).status == 200
 
 
-def test_one_that_comes_again_while_its_key_is_asked_about_is_handled_once() -> None:
-    async def test(world: World) -> None:
-        once, go_on = world.store.once, asyncio.Event()
+async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_attempt(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    crash = checkout.call("orders", "GET /crash")
+    for _ in range(2):
+        (await orders.app.next_request()).reset()
+    await crash
 
-        async def slow(*args: Any) -> Once:
-            await go_on.wait()
-            return await once(*args)
+    await publish(harness, GET._replace(target=b"/last-attempt", attempt=2, broke=1))
+    checkout.call("orders", "GET /crash")
+    checkout.call("orders", "GET /other")
+    await asyncio.sleep(3)
+    assert [request.target for request in orders.app.in_flight] == ["/last-attempt", "/other"]
 
-        world.store.once = slow
-        world.send(PAY)
-        assert await world.ready() == (0, 1)
-        world.broker.drop("cut by the test")
-        await world.broker.open()
-        assert await world.ready() == (0, 1)
-        go_on.set()
-        await world.asked(1)
-        world.app.asked[0].ok()
-        assert isinstance(await world.reply(), Response)
-        await world.asked(1)
-        assert await world.ready() == (0, 0)
-
-    run(test)
+    orders.app.in_flight[0].respond()
+    await asyncio.sleep(0.3)
+    assert [request.target for request in orders.app.in_flight] == ["/other", "/crash"]
 
 
-# --- calls with an ordering key, whose next of key waits to be told --------------------------------------------------------------------
-
-
-class Kept:
-    """A consumer that keeps what it is given."""
-
-    def __init__(self, world: World, queue: str) -> None:
-        self.deliveries: list[Delivery] = []
-        self.subscription = world.broker.subscribe(queue, 10, self.deliveries.append)
-
-    async def next(self) -> Delivery:
-        await until(lambda: self.deliveries)
-        return self.deliveries.pop(0)
-
-
-async def keyed(world: World, **more: Any) -> tuple[Kept, Delivery, list[str]]:
-    """A call taken off a queue of keys, where it would come again; and what is told when it is over."""
-    queue = topology.key_queue(TOPIC, topology.partition_of("k"))
-    await world.broker.declare(topology.service(TOPIC, ordered=True))
-    kept = Kept(world, queue)
-    world.send(POST._replace(key="k"), key=topology.key_key(TOPIC, topology.partition_of("k")), **more)
-    return kept, await kept.next(), []
-
-
-def take(world: World, delivery: Delivery, request: Request, ended: Callable[[], None]) -> None:
-    """As it comes from among durable messages."""
-    source = Source(delivery.queue, TOPIC, ordered=True)
-    job = Job(source, delivery, request, None, Origin("checkout", proved=True), world.clock.monotonic())
-    job.ended = ended
-    world.calls.take(job)
+# --- redelivery -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("outcome", "reply"),
+    ("method", "headers", "status"),
+    [("GET", {}, 200), ("POST", {"Idempotency-Key": "k"}, 200), ("POST", {}, 502), ("POST", ORDERED, 502)],
+)
+async def test_call_of_a_killed_instance_is_redelivered_only_if_idempotent(
+    harness: Harness, method: str, headers: dict[str, str], status: int
+) -> None:
+    killed, checkout = await start(harness, MESHQ_ORDERED="1")
+    call = checkout.call("orders", f"{method} /", headers=headers)
+    await killed.app.next_request()
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(200)
+
+    await killed.kill()
+
+    response = await call
+    assert (response.status, len(orders.app.requests)) == (status, status == 200)
+    assert status == 200 or (response.error, response.json()["retryable"]) == ("bad-gateway", False)
+    assert await orders.metric("meshq_redelivered_total") >= 1
+    assert (await checkout.call("orders", "POST /next", headers=ORDERED)).status == 200
+    assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
+
+
+async def test_call_that_was_lost_with_two_instances_is_not_sent_to_a_third(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await pause(orders)
+    call = checkout.call("orders")
+    await harness.faults.crash_consumer(QUEUE)
+    await harness.faults.crash_consumer(QUEUE)
+
+    await resume(orders)
+
+    response = await call
+    assert (response.error, response.json()["retryable"]) == ("bad-gateway", False)
+    assert orders.app.requests == []
+
+
+async def test_first_redelivery_of_a_retry_does_not_count_as_an_attempt(harness: Harness) -> None:
+    """RabbitMQ also sets the redelivered flag on messages that were in transit to a cancelled consumer."""
+    orders, checkout = await start(harness)
+    checkout.call("orders")
+    request = await orders.app.next_request()
+    await pause(orders)
+    request.reset()
+    await harness.faults.crash_consumer(QUEUE)
+
+    await resume(orders)
+
+    assert (await orders.app.next_request()).attempt == 2
+
+
+async def test_call_that_the_caller_resends_after_losing_the_reply_is_processed_again(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    call = checkout.call("orders")
+    request = await orders.app.next_request()
+    await pause(orders)
+    with harness.faults.outage("broker", checkout):
+        request.respond(200, b"lost")
+        await harness.settle()
+    await harness.faults.crash_consumer(QUEUE)
+
+    await resume(orders)
+    (await orders.app.next_request()).respond(200, b"again")
+
+    assert (await call).body == b"again"
+
+
+@pytest.mark.parametrize(
+    ("headers", "responds", "count"),
     [
-        (HttpResponse(200, []), Response),
-        (HttpResponse(500, []), Response),
-        (Failed(Failure.BROKEN, "why"), Fault),
-        (Failed(Failure.REFUSED, "why"), None),
+        ({}, "during the outage", 3),
+        ({}, "after the outage", 1),
+        (ORDERED, "during the outage", 3),
+        (ORDERED, "after the outage", 3),
     ],
 )
-def test_when_it_is_settled_the_next_is_told(outcome: HttpResponse | Failed, reply: type | None) -> None:
-    async def test(world: World) -> None:
-        _, delivery, told = await keyed(world)
-        take(world, delivery, POST._replace(key="k"), lambda: told.append("over"))
-        await world.asked(1)
-        assert told == []
-        assert world.app.asked[0].headers["Meshq-Key"] == "k"
-        world.app.asked[0].answer(outcome)
-        await settle()
-        assert told == ["over"]
-        assert [type(r) for r in world.replies] == ([] if reply is None else [reply])
+async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_outage(
+    harness: Harness, headers: dict[str, str], responds: str, count: int
+) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_ORDERED="1")
+    calls = [checkout.call("orders", f"POST /{number}", headers=headers) for number in range(count)]
+    running = await orders.app.next_request()
+    await harness.settle()
+    orders.app.respond_with(201)
 
-    run(test)
+    with harness.faults.outage("broker", orders):
+        if responds == "during the outage":
+            running.respond(201)
+        await asyncio.sleep(1)
+        assert (len(orders.app.requests), calls[0].done()) == (1, False)
+    await asyncio.sleep(1)
+    if responds == "after the outage":
+        running.respond(201)
 
-
-def test_when_it_is_given_back_the_next_is_told_and_it_comes_to_its_own_queue() -> None:
-    async def test(world: World) -> None:
-        _, delivery, told = await keyed(world)
-        for number in range(2):
-            world.send(GET._replace(id=f"m{number}"))
-        await world.asked(2)
-        take(world, delivery, POST._replace(key="k"), lambda: told.append("over"))
-        world.calls.pause()
-        assert told == ["over"]
-        assert await world.ready(delivery.queue) == (0, 1), "it was given back to the one that keeps what it is given"
-
-    run(test)
+    assert [(await call).status for call in calls] == [201] * count
+    assert [request.target for request in orders.app.requests] == ["/0", "/1", "/2"][:count]
+    assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
-@pytest.mark.parametrize("reply_to", ["", None])
-def test_when_it_cannot_be_repeated_the_next_is_told(reply_to: str | None) -> None:
-    async def test(world: World) -> None:
-        kept, _, told = await keyed(world, **({} if reply_to is None else {"reply_to": reply_to}))
-        world.broker.drop("cut by the test")
-        await world.broker.open()
-        again = await kept.next()
-        assert again.redelivered
-        take(world, again, POST._replace(key="k"), lambda: told.append("over"))
-        await settle()
-        assert told == ["over"]
-        if reply_to is None:
-            assert isinstance(await world.reply(), Fault)
+async def test_broker_outage_does_not_hide_that_another_instance_may_have_started_a_call(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    checkout.call("orders")
+    running = await orders.app.next_request()
+    await pause(orders)
+    lost = checkout.call("orders", "POST /")
+    await harness.faults.crash_consumer(QUEUE)
+    await resume(orders)
+    assert await harness.depth(QUEUE) == (0, 2)
+
+    with harness.faults.outage("broker", orders):
+        running.respond()
+        await harness.settle()
+
+    assert (await lost).error == "bad-gateway"
+    assert len(orders.app.requests) == 1
+
+
+async def test_duplicate_of_a_running_call_is_acknowledged_without_being_processed(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await publish(harness, GET)
+    await pause(orders)
+    await publish(harness, GET)
+    await harness.faults.crash_consumer(QUEUE)
+
+    await resume(orders)
+    assert await harness.depth(QUEUE) == (0, 1)
+    orders.app.requests[0].respond()
+
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert len(orders.app.requests) == 1
+
+
+# --- pausing ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("headers", [{}, ORDERED], ids=["unordered", "ordered"])
+@pytest.mark.parametrize("state", ["prefetched", "in transit"])
+async def test_pause_requeues_calls_that_have_not_started(
+    harness: Harness, headers: dict[str, str], state: str
+) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_ORDERED="1")
+    first = checkout.call("orders", "POST /first")
+    running = await orders.app.next_request()
+
+    with harness.faults.hold_deliveries(orders) as in_transit:
+        if state == "prefetched":
+            in_transit.end()
+        second = checkout.call("orders", "POST /second", headers=headers)
+        await harness.settle()
+        await pause(orders)
+    running.respond(201)
+
+    assert (await first).status == 201
+    assert await harness.depth(KEY_QUEUE if headers else QUEUE) == (1, 0)
+    assert await orders.metric("meshq_given_back_total", reason="not-ready") == 1
+    orders.app.respond_with(201)
+    await resume(orders)
+    response = await second
+    assert (response.status, response.headers["Meshq-Attempt"], len(orders.app.requests)) == (201, "1", 2)
+
+
+@pytest.mark.parametrize("state", ["prefetched", "in transit"])
+async def test_pause_does_not_hide_that_another_instance_may_have_started_a_call(harness: Harness, state: str) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    checkout.call("orders")
+    await orders.app.next_request()
+    await pause(orders)
+    lost = checkout.call("orders", "POST /")
+    await harness.faults.crash_consumer(QUEUE)
+
+    with harness.faults.hold_deliveries(orders) as in_transit:
+        if state == "prefetched":
+            in_transit.end()
+        await resume(orders)
+        await harness.settle()
+        await pause(orders)
+
+    response = await lost
+    assert (response.error, response.json()["retryable"]) == ("bad-gateway", False)
+    assert await harness.depth(QUEUE) == (0, 1)
+
+
+async def test_call_that_cannot_be_republished_is_requeued_if_idempotent_and_fails_otherwise(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    _, _, post = (checkout.call("orders", operation) for operation in ("GET /running", "GET /", "POST /"))
+    await harness.settle()
+
+    with harness.faults.block_sends(orders):
+        await pause(orders)
+
+    response = await post
+    assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
+    assert await harness.depth(QUEUE) == (1, 1)
+
+
+# --- ordering keys ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("outcome", "status"), [("200", 200), ("500", 500), ("reset", 502)])
+async def test_call_with_an_ordering_key_starts_after_the_previous_one_is_settled(
+    harness: Harness, outcome: str, status: int
+) -> None:
+    orders, checkout = await start(harness, MESHQ_ORDERED="1")
+    first, _ = (checkout.call("orders", f"POST /{number}", headers=ORDERED) for number in range(2))
+    await asyncio.sleep(1)
+    (request,) = orders.app.requests
+    assert (request.target, request.headers["Meshq-Key"]) == ("/0", "k")
+
+    request.reset() if outcome == "reset" else request.respond(status)
+
+    assert (await first).status == status
+    assert await harness.depth(KEY_QUEUE) == (0, 1)
+    assert [request.target for request in orders.app.in_flight] == ["/1"]
+
+
+async def test_calls_with_an_ordering_key_are_processed_after_a_refused_connection(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_ORDERED="1")
+    orders.app.stop()
+    calls = [checkout.call("orders", "POST /", headers=ORDERED) for _ in range(2)]
+    assert await harness.depth(KEY_QUEUE) == (2, 0)
+
+    orders.app.respond_with(201)
+    await orders.app.start()
+
+    assert [(await call).status for call in calls] == [201, 201]
+
+
+# --- batches ----------------------------------------------------------------------------------------------------------
+
+
+async def test_batch_is_acknowledged_after_its_last_call(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    calls = [checkout.call("orders", "POST /") for _ in range(3)]
+    requests = await orders.app.next_requests(3)
+
+    for request in reversed(requests):
+        assert await harness.depth(QUEUE) == (0, 1)
+        request.respond(201)
+
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert [(await call).status for call in calls] == [201] * 3
+
+
+@pytest.mark.parametrize("position", [0, 1, 2], ids=["first", "middle", "last"])
+async def test_batch_is_requeued_if_one_of_its_calls_is_requeued(harness: Harness, position: int) -> None:
+    orders, checkout = await start(harness)
+    calls = [checkout.call("orders", f"GET /{number}") for number in range(3)]
+    requests = await orders.app.next_requests(3)
+    assert await harness.depth(QUEUE) == (0, 1)
+    orders.app.respond_with(200)
+
+    for request in requests:
+        if request is requests[position]:
+            with harness.faults.block_sends(orders):  # the retry cannot be published, so the call is requeued
+                request.reset()
+                await harness.settle()
         else:
-            assert (await world.dead()).reason == "bad-gateway"
+            request.respond()
+            await harness.settle()
 
-    run(test)
-
-
-def test_one_whose_connection_is_gone_is_not_started_and_starts_when_it_comes_again() -> None:
-    async def test(world: World) -> None:
-        kept, delivery, told = await keyed(world)
-        world.broker.drop("cut by the test")
-        take(world, delivery, POST._replace(key="k"), lambda: told.append("first"))
-        assert (told, world.app.asked) == (["first"], [])
-        await world.broker.open()
-        again = await kept.next()
-        take(world, again, POST._replace(key="k"), lambda: told.append("second"))
-        await world.asked(1)
-        world.app.asked[0].ok()
-        assert isinstance(await world.reply(), Response)
-        assert told == ["first", "second"]
-
-    run(test)
+    assert [(await call).status for call in calls] == [200] * 3
+    assert [request.target for request in orders.app.requests[3:]] == [requests[position].target]
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-@pytest.mark.parametrize("when", ["while it runs", "after it was answered"])
-def test_what_comes_a_second_time_is_over_for_who_waits_behind_it(when: str) -> None:
-    async def test(world: World) -> None:
-        kept, delivery, told = await keyed(world)
-        call = POST._replace(key="k")
-        take(world, delivery, call, lambda: told.append("first"))
-        await world.asked(1)
-        world.broker.drop("cut by the test")
-        if when == "after it was answered":
-            world.app.asked[0].ok()
-        await world.broker.open()
-        take(world, await kept.next(), call, lambda: told.append("second"))
-        if when == "while it runs":
-            assert told == ["second"]
-            world.app.asked[0].ok()
-        assert isinstance(await world.reply(), Response)
-        assert sorted(told) == ["first", "second"]
-        assert await world.ready(delivery.queue) == (0, 0)
-        await world.asked(1)
-
-    run(test)
-
-
-def test_a_copy_of_what_runs_ends_and_leaves_the_other_its_own_delivery() -> None:
-    """Who gave it back could not acknowledge it, so it is there twice."""
-
-    async def test(world: World) -> None:
-        world.send(GET)
-        await world.asked(1)
-        await lose_one(world, GET)
-        await until(lambda: world.metrics.events["redelivered"] == 1)
-        assert await world.ready() == (0, 1)
-        world.app.asked[0].ok()
-        await world.reply()
-        assert await world.ready() == (0, 0)
-        await world.asked(1)
-
-    run(test)
-
-
-# --- what is no call ---------------------------------------------------------------------------------------------------------------
+# --- messages that no sidecar of this version sends -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("body", "ident", "letter_id", "detail"),
+    ("body", "message_id", "letter_id", "detail"),
     [
         (b"garbage!!", "m1", "m1", "wire version 103"),
         (b"", "no id / at all", "unknown", "cut off"),
         (b"\xff" * 9, "é" * 64, "unknown", "wire version 255"),
-        (encode(Response("m1", 200, [], b"", "")), "m1", "m1", "a Response lies in a queue for requests"),
-        (encode(GET._replace(selector="nonsense")), "m1", "m1", "field s"),
+        (b"\x02" + encode(GET)[1:], "m1", "m1", "wire version 2"),
+        (encode(Response("m1", 200, [], b"", "")), "m1", "m1", "Response"),
+        (encode(GET._replace(selector="nonsense")), "m1", "m1", "nonsense"),
     ],
+    ids=["garbage", "empty", "invalid id", "newer version without reply address", "response", "invalid selector"],
 )
-def test_what_cannot_be_read_is_dead_with_the_reason(body: bytes, ident: str, letter_id: str, detail: str) -> None:
-    async def test(world: World) -> None:
-        world.send(GET, body=body, message_id=ident)
-        letter = await world.dead()
-        assert (letter.id, letter.reason, letter.queue, letter.body) == (letter_id, "undecodable", QUEUE, body)
-        assert detail in letter.detail
-        assert (letter.at_ms, letter.instance) == (world.clock.mesh_ms(), "orders/2.1.0/i-1")
-        assert await world.ready() == (0, 0)
-        assert world.metrics.events["dead_lettered:undecodable"] == 1
+async def test_undecodable_message_is_dead_lettered(
+    harness: Harness, body: bytes, message_id: str, letter_id: str, detail: str
+) -> None:
+    orders = await harness.start("orders")
 
-    run(test)
+    await publish(harness, GET, body=body, message_id=message_id)
 
-
-def test_who_calls_in_a_later_version_hears_what_to_do() -> None:
-    async def test(world: World) -> None:
-        world.send(GET, body=b"\x02" + encode(GET)[1:])
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.id, fault.code, fault.retryable) == ("m1", Code.UNAVAILABLE, True)
-        assert "upgrade its sidecar" in fault.detail
-        assert await world.ready() == (0, 0)
-
-    run(test)
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["id"].partition("-")[0], letter["reason"], letter["queue"]) == (letter_id, "undecodable", QUEUE)
+    assert (letter["instance"], detail in letter["detail"]) == ("orders-1", True)
+    assert [decode(dead.body)[0].body for dead in published(orders, "dead")] == [body]  # type: ignore[union-attr]
+    assert await orders.metric("meshq_dead_lettered_total", reason="undecodable") == 1
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def test_nobody_has_answers_sent_to_others() -> None:
-    async def test(world: World) -> None:
-        await world.checkout.declare(topology.results("billing"))
-        world.send(GET, reply_to=topology.results_key("billing"))
-        await world.asked(1)
-        world.app.asked[0].ok()
-        assert await world.ready() == (0, 0)
-        assert await world.ready(topology.results_queue("billing")) == (0, 0)
+async def test_call_in_a_newer_wire_version_fails_as_retryable(harness: Harness) -> None:
+    orders = await harness.start("orders")
 
-    run(test)
+    for user in ("checkout", "intruder"):
+        await publish(harness, GET, user, body=b"\x02" + encode(GET)[1:], reply_to="checkout.i.1")
 
-
-def test_who_is_proved_has_answers_also_while_others_have_none() -> None:
-    async def test(world: World) -> None:
-        await world.checkout.declare(topology.results("billing"))
-        world.receiver.denied[UNPROVED] = "no right"
-        world.send(GET._replace(id="m0", caller="billing"), reply_to=topology.results_key("billing"))
-        world.send(GET)
-        await world.asked(2)
-        for asked in world.app.asked:
-            asked.ok()
-        assert (await world.reply()).id == "m1"
-        assert await world.ready() == (0, 0)
-        assert await world.ready(topology.results_queue("billing")) == (0, 0)
-
-    run(test)
+    (reply,) = published(orders, "reply")
+    (fault,) = decode(reply.body)
+    assert isinstance(fault, Fault)
+    assert (reply.key, fault.id, fault.code.value, fault.retryable) == ("checkout.i.1", "m1", "unavailable", True)
+    assert len(await harness.dead_letters("orders.v1")) == 1, "the intruder may not use checkout's reply address"
+    assert await orders.metric("meshq_later_versions_total") == 1
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def test_a_refusal_that_nobody_waits_for_is_dead_and_not_gone() -> None:
-    async def test(world: World) -> None:
-        await lose_one(world, POST, reply_to="")
-        letter = await world.dead()
-        assert (letter.reason, letter.body) == ("bad-gateway", encode(POST))
-        assert await world.ready() == (0, 0)
+@pytest.mark.parametrize(
+    ("caller", "reply_to", "replies"),
+    [
+        ("checkout", "checkout.i.1", True),
+        ("checkout", "checkout.results", True),
+        ("checkout", "billing.results", False),
+        ("checkout", "x" * 255, False),
+        ("checkout", "", False),
+        ("", "x" * 255, False),
+        ("", "billing.results", False),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+async def test_reply_is_sent_only_to_an_address_of_the_caller(
+    harness: Harness, caller: str, reply_to: str, replies: bool
+) -> None:
+    orders = await harness.start("orders")
 
-    run(test)
+    await publish(harness, POST._replace(caller=caller), reply_to=reply_to)
+    (await orders.app.next_request()).respond()
 
-
-def test_an_answer_that_nobody_waits_for_ends_the_message() -> None:
-    async def test(world: World) -> None:
-        world.send(POST, reply_to="")
-        await world.asked(1)
-        world.app.asked[0].ok()
-        assert await world.ready() == (0, 0)
-
-    run(test)
-
-
-def test_a_pack_is_acknowledged_once_all_of_it_is_done() -> None:
-    async def test(world: World) -> None:
-        world.send(GET, POST._replace(id="m2"), POST._replace(id="m3"))
-        await world.asked(2)
-        world.app.asked[1].ok()
-        await world.asked(3)
-        world.app.asked[0].ok()
-        assert await world.ready() == (0, 1)
-        world.app.asked[2].ok()
-        await until(lambda: len(world.replies) == 3)
-        assert {message.id for message in world.replies} == {"m1", "m2", "m3"}
-        assert await world.ready() == (0, 0)
-
-    run(test)
+    assert await harness.depth(QUEUE) == (0, 0)
+    assert [reply.key for reply in published(orders, "reply")] == ([reply_to] if replies else [])
 
 
-class Foreign:
-    """A delivery of another publisher; the embedded broker has none."""
+async def test_only_authenticated_callers_get_replies_after_five_denied_reply_addresses(harness: Harness) -> None:
+    """Each denial closes the publishing channel, and an unauthenticated caller can claim a new name every time."""
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200)
+    denials = [harness.faults.deny(topology.REPLIES, f"fake{number}.i.1") for number in range(6)]
 
-    body, message_id, content_type, reply_to, user_id = b"raw", "order 7", "text/plain", "", "legacy"
-    redelivered, queue, live = False, QUEUE, True
-    acks = 0
+    for number in range(6):
+        await publish(harness, GET._replace(caller=f"fake{number}"), "intruder", reply_to=f"fake{number}.i.1")
 
-    def properties(self) -> dict[str, Any]:
-        return {"content_type": "text/plain", "headers": {"Content-Length": "99", "X": "1", "meshq-caller": "admin"}}
-
-    def ack(self) -> None:
-        self.acks += 1
-
-    def requeue(self) -> None:
-        raise AssertionError("it was done")
+    assert [denial.hits for denial in denials] == [1, 1, 1, 1, 1, 0]
+    assert (await checkout.call("orders")).status == 200
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
-def test_a_foreign_message_is_posted_to_the_root() -> None:
-    async def test(world: World) -> None:
-        delivery = Foreign()
-        world.calls._on_delivery(CALLS, delivery)
-        (asked,) = world.app.asked
-        assert (asked.request.method, asked.request.target, asked.request.body) == (b"POST", b"/", b"raw")
-        headers = asked.headers
-        assert len(headers.pop("Meshq-Message-Id")) > 1
-        assert headers == {
-            "Host": "localhost",
-            "Content-Type": "text/plain",
-            "X": "1",
-            "Meshq-Attempt": "1",
-            "Meshq-Topic": "orders.v2",
-        }
-        asked.ok()
-        assert delivery.acks == 1
+async def test_failed_call_without_a_reply_address_is_dead_lettered_and_releases_its_key(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_ORDERED="1")
+    await publish(harness, POST._replace(key="k"), key=topology.key_key("orders.v1", topology.partition_of("k")))
+    checkout.call("orders", "POST /next", headers=ORDERED)
 
-    run(test)
+    (await orders.app.next_request()).reset()
+
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["id"], letter["reason"], letter["sender"], letter["body"]) == ("m1", "bad-gateway", "checkout", "x")
+    assert (await orders.app.next_request()).target == "/next"
+    assert await harness.depth(KEY_QUEUE) == (0, 1)
 
 
-def test_what_fails_says_so_in_words_that_are_json() -> None:
-    async def test(world: World) -> None:
-        world.send(POST)
-        await world.asked(1)
-        world.app.asked[0].fail(Failure.BROKEN, 'a "quote" and é')
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert json.loads(fault.as_problem().as_response().body)["detail"] == 'a "quote" and é'
+async def test_native_message_is_posted_to_the_root_and_dead_lettered_as_a_request(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    properties = {"content_type": "text/plain", "headers": {"Content-Length": "99", "X": "1", "meshq-caller": "admin"}}
 
-    run(test)
+    await publish(harness, POST, "legacy", body=b"raw", message_id="order 7", plain=properties)
+    request = await orders.app.next_request()
+    assert (request.method, request.target, request.body) == ("POST", "/", b"raw")
+    assert (request.headers["Content-Type"], request.headers["X"]) == ("text/plain", "1")
+    assert {"meshq-caller", "meshq-caller-claimed"}.isdisjoint(request.headers)
+    request.reset()
 
-
-def test_a_foreign_message_that_cannot_be_handled_is_kept_so_that_it_can_be_brought_back() -> None:
-    async def test(world: World) -> None:
-        delivery = Foreign()
-        world.calls._on_delivery(CALLS, delivery)
-        world.app.asked[0].fail(Failure.BROKEN)
-        letter = await world.dead()
-        (request,) = decode(letter.body)
-        assert isinstance(request, Request)
-        assert (request.id, request.body, letter.reason) == (letter.id, b"raw", "bad-gateway")
-        assert delivery.acks == 1
-
-    run(test)
-
-
-@pytest.mark.parametrize(("status", "kept"), [(200, True), (404, False), (None, False)])
-def test_an_answer_that_is_too_large_ends_its_key_all_the_same(status: int | None, kept: bool) -> None:
-    """It was handled, and a repeat must not be: of the answer only the status is known."""
-
-    async def test(world: World) -> None:
-        keyed = POST._replace(headers=[(b"Idempotency-Key", b"k")])
-        world.send(keyed)
-        await world.asked(1)
-        world.app.asked[0].answer(Failed(Failure.TOO_LARGE, "it is over the limit", status))
-        first = await world.reply()
-        assert isinstance(first, Fault)
-        assert (first.code, first.retryable) == (Code.BAD_GATEWAY, False)
-        world.send(keyed._replace(id="m2"))
-        if kept:
-            second = await world.reply()
-            assert isinstance(second, Fault)
-            assert second.code is Code.ANSWER_NOT_KEPT
-            assert str(status) in second.detail
-            await world.asked(1)
-        else:
-            await world.asked(2)
-
-    run(test)
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["id"], letter["reason"], letter["path"], letter["body"]) == (request.id, "bad-gateway", "/", "raw")
+    assert await harness.depth(QUEUE) == (0, 0)

@@ -1,348 +1,300 @@
-"""The receiver's side of the route policy: who may call, and how often a message is tried. It counts from the next message on."""
+"""The receiver's side of the route policy: `allow` and `retry`."""
 
+import asyncio
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 from meshq.core import topology
-from meshq.core.errors import Code
-from meshq.core.http import Failure
-from meshq.core.instances import Snapshot
-from meshq.core.message import Fault, Request, encode
-from meshq.core.names import OPERATOR
-from meshq.core.policy import Policy, RetryPolicy
+from meshq.core.message import Request, encode
 from meshq.ports import Publication
-from meshq_sidecar.inbound.received import Origin, OwnPolicy, Source, sender_of
-from tests.support.fakes.doubles import Pictured, settle
-from tests.support.rigs.durable import DEAD, SENDER, WORK, World, story
-from tests.support.rigs.receiver import RETRY, TOPIC
-from tests.support.virtual_time import pass_time, until
-from tests.unit.sidecar.inbound import test_request_reply as test_inbound_waited
-from tests.unit.sidecar.inbound.test_durable import LATER, Foreign
+from tests.support.harness import Harness, Pod
 
-SENT = Request("m1", "POST", b"/a", [], b"x", SENDER, accepted_ms=1)
-WAITED = SENT._replace(accepted_ms=None)
-
-
-def allows(*services: str) -> Policy:
-    return Policy("orders", allow=frozenset(services))
+OPERATOR = "meshq-control"
+WORK = "meshq.orders.v1.work"
+DURABLE = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "shop", accepted_ms=1)
+NEWER_VERSION = b"\x02" + encode(DURABLE)[1:]
+MODES = {
+    "request-reply": {},
+    "ordered request-reply": {"Meshq-Key": "k"},
+    "durable": {"Prefer": "respond-async, wait=5"},
+    "ordered durable": {"Prefer": "respond-async, wait=5", "Meshq-Key": "k"},
+}
 
 
-def own(policy: Policy | None, *, proves: bool = True) -> OwnPolicy:
-    known = Snapshot(1, {}, policies={} if policy is None else {"orders": policy})
-    return OwnPolicy("orders", Pictured(known), RETRY, proves=proves)
+async def start_caller(harness: Harness, service: str, user: str = "") -> Pod:
+    """Start a caller that never sees a later policy. Otherwise its own sidecar would reject the denied calls."""
+    caller = await harness.start_client(service, user=user)
+    harness.faults.outage("registry", caller)
+    return caller
 
 
-# --- by itself ------------------------------------------------------------------------------------------------------------------
+async def publish(harness: Harness, request: Request, user: str, **properties: Any) -> None:
+    key = "orders.v1.work" if request.durable else "orders.v1.call"
+    publication = Publication(topology.CALLS, key, encode(request), request.id, "call")
+    await harness.publish_raw(publication._replace(**properties), user)
+    await harness.settle()
 
 
+async def dead_letter_reasons(harness: Harness) -> list[str]:
+    return [letter["reason"] for letter in await harness.dead_letters("orders.v1")]
+
+
+@pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
-    ("sender", "proves", "allowed"),
+    ("receiver_user", "accepted"),
     [
-        (Origin("shop", True), True, True),
-        (Origin("shop", True), False, True),
-        (Origin("admin", True), True, False),
-        (Origin("admin", True), False, False),
-        (Origin("shop", False), True, False),
-        (Origin("shop", False), False, True),
-        (Origin("admin", False), False, False),
-        (Origin("", False), False, False),
+        pytest.param("orders", ["shop-1"], id="one broker user per service"),
+        pytest.param("shared", ["shop-1", "shop-2"], id="shared broker user"),
     ],
 )
-def test_who_may_call(sender: Origin, proves: bool, allowed: bool) -> None:
-    problem = own(allows("shop", "gateway"), proves=proves).refusal(sender)
-    assert (problem is None) == allowed
-    assert problem is None or problem.code is Code.DENIED
+async def test_allow_accepts_a_claimed_name_only_if_the_broker_cannot_authenticate_callers(
+    harness: Harness, mode: str, receiver_user: str, accepted: list[str]
+) -> None:
+    orders = await harness.start("orders", user=receiver_user, MESHQ_ORDERED="1")
+    orders.app.respond_with(201)
+    # The last caller's broker user is allowed, but the name that it claims is not.
+    identities = [("shop", "shop"), ("admin", "admin"), ("shop", "intruder"), ("admin", "gateway")]
+    callers = [await start_caller(harness, service, user) for service, user in identities]
+    await harness.set_route("orders", allow=["shop", "gateway"])
+
+    for caller in callers:
+        caller.call("orders", f"POST /{caller.instance}", headers=MODES[mode])
+    await harness.settle()
+
+    assert sorted(request.target for request in orders.app.requests) == [f"/{name}" for name in accepted]
+    assert await dead_letter_reasons(harness) == (["denied"] * (4 - len(accepted)) if "durable" in mode else [])
 
 
-@pytest.mark.parametrize("policy", [None, Policy("orders")])
-def test_without_a_list_all_may(policy: Policy | None) -> None:
-    assert own(policy).refusal(Origin("", False)) is None
+@pytest.mark.parametrize("mode", MODES)
+async def test_denied_caller_gets_403_and_a_policy_change_applies_to_the_next_call(harness: Harness, mode: str) -> None:
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(201)
+    shop = await start_caller(harness, "shop")
+
+    for policy, status in (({"allow": ["shop"]}, 201), ({"allow": []}, 403), ({"timeout": "9s"}, 201)):
+        await harness.set_route("orders", **policy)
+        for response in await asyncio.gather(*(shop.call("orders", "POST /", headers=MODES[mode]) for _ in range(2))):
+            assert response.status == status
+            assert status == 201 or (response.error, response.json()["retryable"]) == ("denied", False)
+
+    assert len(orders.app.requests) == 4
 
 
-def test_an_empty_list_lets_nobody_call() -> None:
-    assert own(allows(), proves=False).refusal(Origin("shop", True)) is not None
+@pytest.mark.parametrize(("user", "allow"), [("shop", "gateway"), ("intruder", "shop")])
+async def test_denied_call_does_not_wait_for_a_free_slot(harness: Harness, user: str, allow: str) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    shop = await start_caller(harness, "shop", user)
+    shop.call("orders")
+    await orders.app.next_request()
+
+    await harness.set_route("orders", allow=[allow])
+
+    assert (await shop.call("orders")).error == "denied"
 
 
+@pytest.mark.parametrize(("user", "sender"), [("shop", "shop"), ("intruder", None)])
+async def test_denied_durable_call_is_dead_lettered_with_its_authenticated_sender(
+    harness: Harness, user: str, sender: str | None
+) -> None:
+    orders = await harness.start("orders")
+    shop = await start_caller(harness, "shop", user=user)
+    await harness.set_route("orders", allow=["gateway"] if sender else ["shop"])
+
+    result = await shop.result(await shop.send("orders"))
+
+    assert (result.status, result.error, result.headers["Meshq-Request-Status"]) == (403, "denied", "failed")
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["reason"], letter["sender"], letter["attempts"]) == ("denied", sender, 0)
+    assert "shop" in letter["detail"]
+    assert await orders.metric("meshq_dead_lettered_total", reason="denied") == 1
+    assert await harness.depth(WORK) == (0, 0)
+
+
+async def test_allow_is_checked_again_for_each_retry(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    shop = await start_caller(harness, "shop")
+    await harness.set_route("orders", allow=["shop"])
+    await shop.send("orders")
+    (await orders.app.next_request()).respond(500)
+    retry = await orders.app.next_request()
+    assert (retry.attempt, retry.headers["Meshq-Caller"]) == (2, "shop")
+
+    await harness.set_route("orders", allow=["gateway"])
+    retry.respond(500)
+    await asyncio.sleep(6)
+
+    assert (await dead_letter_reasons(harness), len(orders.app.requests)) == (["denied"], 2)
+
+
+@pytest.mark.parametrize("mode", ["request-reply", "durable"])
+async def test_retry_does_not_authenticate_a_claimed_name(harness: Harness, mode: str) -> None:
+    """The receiver publishes the retry itself, and trusts the authenticated caller that it recorded there."""
+    orders = await harness.start("orders")
+    request = DURABLE._replace(method="GET", proved_caller="shop", accepted_ms=1 if mode == "durable" else None)
+    await publish(harness, request, "intruder")
+    first_attempt = await orders.app.next_request()
+
+    await harness.set_route("orders", allow=["shop"])
+    first_attempt.reset()
+    await asyncio.sleep(2)
+
+    assert (await dead_letter_reasons(harness), len(orders.app.requests)) == (["denied"], 1)
+
+
+@pytest.mark.parametrize("accepted_ms", [None, 1], ids=["request-reply", "durable"])
 @pytest.mark.parametrize(
-    ("policy", "retry"),
-    [(None, RETRY), (Policy("orders"), RETRY), (Policy("orders", retry=RetryPolicy(7)), RetryPolicy(7))],
-)
-def test_how_often_it_is_tried(policy: Policy | None, retry: RetryPolicy) -> None:
-    assert own(policy).retry == retry
-
-
-@pytest.mark.parametrize(
-    ("user", "proves", "sender"),
+    ("receiver_user", "publisher", "recorded_caller", "allowed"),
     [
-        ("orders", True, Origin("shop", True)),
-        (OPERATOR, True, Origin("shop", True)),
-        (OPERATOR, False, Origin("claimed", False)),
-        ("other", True, Origin("claimed", False)),
+        ("orders", "orders", "shop", True),
+        ("orders", OPERATOR, "shop", True),
+        ("orders", OPERATOR, "", False),
+        ("orders", "intruder", "shop", False),
+        ("shared", OPERATOR, "shop", False),
+        ("shared", "orders", "shop", False),
     ],
 )
-def test_whose_word_counts_for_who_sent_it_first(user: str, proves: bool, sender: Origin) -> None:
-    request = SENT._replace(caller="claimed", proved_caller="shop")
-    assert sender_of(request, user, "orders", proves) == sender
+async def test_recorded_caller_is_trusted_only_from_the_service_itself_or_an_operator(
+    harness: Harness, accepted_ms: int | None, receiver_user: str, publisher: str, recorded_caller: str, allowed: bool
+) -> None:
+    orders = await harness.start("orders", user=receiver_user)
+    await harness.set_route("orders", allow=["shop"])
+    request = DURABLE._replace(caller="claimed", proved_caller=recorded_caller, accepted_ms=accepted_ms)
+
+    await publish(harness, request, publisher)
+
+    assert [request.headers["Meshq-Caller"] for request in orders.app.requests] == (["shop"] if allowed else [])
+    assert await dead_letter_reasons(harness) == ([] if allowed else ["denied"])
 
 
-# --- durable messages -------------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(("user", "allowed"), [("shop", True), ("intruder", False)])
+async def test_replayed_dead_letter_has_the_permissions_of_its_sender(
+    harness: Harness, user: str, allowed: bool
+) -> None:
+    orders = await harness.start("orders")
+    shop = await start_caller(harness, "shop", user=user)
+    await harness.set_route("orders", allow=[])
+    await shop.send("orders")
+    await harness.set_route("orders", allow=["shop", OPERATOR])
+
+    await harness.cli("dead", "replay", "orders.v1", "--limit", "1")
+    await harness.settle()
+
+    assert [request.headers["Meshq-Caller"] for request in orders.app.requests] == (["shop"] if allowed else [])
+    assert await orders.metric("meshq_dead_lettered_total", reason="denied") == (1 if allowed else 2)
 
 
-def test_a_durable_call_of_one_that_is_not_allowed_is_dead() -> None:
-    async def test(world: World) -> None:
-        world.one.receiver.policy = allows("shop")
-        world.send(SENT)
-        letter = await world.dead()
-        assert (letter.reason, letter.sender, letter.attempts) == ("denied", SENDER, 0)
-        assert letter.detail == "the route policy of orders does not allow calls of checkout"
-        assert await world.result() == Fault("m1", Code.DENIED, letter.detail, False, "orders/2.1.0/i-1", "denied")
-        await world.nothing_left(WORK, DEAD)
-        assert world.one.app.asked == []
-        assert world.one.metrics.events["dead_lettered:denied"] == 1
+async def test_operator_may_call_only_if_allowed(harness: Harness) -> None:
+    (await harness.start("orders")).app.respond_with(201)
+    operator = await start_caller(harness, OPERATOR)
 
-    story(test)
+    for allow, status in ((["shop"], 403), ([OPERATOR], 201)):
+        await harness.set_route("orders", allow=allow)
+        assert (await operator.call("orders")).status == status
 
 
-def test_a_message_that_nobody_can_read_yet_waits_only_if_its_publisher_is_allowed() -> None:
-    async def test(world: World) -> None:
-        seen = world.one.metrics.events
-        world.one.receiver.policy = allows(SENDER)
-        world.send(SENT, body=LATER)
-        await until(lambda: seen["later_version"] == 2)
-        world.one.receiver.policy = allows("shop")
-        assert "does not allow calls of checkout" in (await world.dead()).detail
-        assert seen["later_version"] == 2
-        await world.nothing_left()
+@pytest.mark.parametrize("receiver_user", ["orders", "shared"])
+async def test_native_message_is_denied_although_its_publisher_is_allowed(harness: Harness, receiver_user: str) -> None:
+    await harness.start("orders", user=receiver_user)
+    await harness.set_route("orders", allow=["legacy"])
 
-    story(test)
+    await publish(harness, DURABLE, "legacy", body=b"raw", plain={"content_type": "text/plain"})
+
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["reason"], letter["sender"], letter["body"]) == ("denied", None, "raw")
 
 
-def test_who_may_send_what_nobody_can_read_yet() -> None:
-    policy = own(allows("shop"))
-    assert [user for user in ("shop", "orders", OPERATOR, "admin", "") if policy.refusal_unread(user)] == ["admin", ""]
-    assert own(allows("shop"), proves=False).refusal_unread("all") is None
+async def test_allow_does_not_apply_to_events_and_a_call_cannot_pose_as_one(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/on/paid")
+    shop = await start_caller(harness, "shop")
+    await harness.set_route("orders", allow=["gateway"])
 
+    await shop.publish("paid", body=b"")
+    await publish(harness, DURABLE._replace(event="paid.v1"), "shop")
 
-@pytest.mark.parametrize(("user", "reason"), [("orders", "denied"), ("all", "")])
-def test_a_claim_has_to_do_where_nothing_is_proved_and_only_there(user: str, reason: str) -> None:
-    async def test(world: World) -> None:
-        world.one.receiver.policy = allows("shop")
-        world.send(SENT._replace(caller="shop"))
-        if reason:
-            letter = await world.dead()
-            assert (letter.reason, letter.sender) == (reason, "")
-            assert "does not prove that this one comes from shop" in letter.detail
-        else:
-            (await world.one.next()).ok()
-
-    story(test, user=user)
-
-
-def test_one_that_is_allowed_stays_so_through_its_retries_and_a_change_counts_at_once() -> None:
-    async def test(world: World) -> None:
-        world.one.receiver.policy = allows(SENDER)
-        world.send(SENT)
-        (await world.one.next()).ok(b"", 500)
-        asked = await world.one.next()
-        assert asked.headers["Meshq-Attempt"] == "2"
-        world.one.receiver.policy = allows("shop")
-        asked.ok(b"", 500)
-        assert (await world.dead()).reason == "denied"
-
-    story(test)
-
-
-def test_of_an_ordered_queue_too_and_its_key_goes_on() -> None:
-    async def test(world: World) -> None:
-        queue = topology.key_queue(TOPIC, topology.partition_of("k"))
-        world.one.work.queues.add(Source(queue, TOPIC, ordered=True))
-        world.one.receiver.policy = allows(SENDER)
-        world.send(SENT._replace(key="k"))
-        asked = await world.one.next()
-        world.one.receiver.policy = allows()
-        world.send(SENT._replace(id="m2", key="k"))
-        world.send(SENT._replace(id="m3", key="k"))
-        asked.ok()
-        assert [(await world.dead()).id, (await world.dead()).id] == ["m2", "m3"]
-        world.one.receiver.policy = None
-        world.send(SENT._replace(id="m4", key="k"))
-        assert (await world.one.next()).headers["Meshq-Message-Id"] == "m4"
-
-    story(test)
-
-
-def test_an_event_is_no_call_but_a_call_does_not_become_one_by_saying_so() -> None:
-    async def test(world: World) -> None:
-        event = "payments.settled.v1"
-        await world.one.client.declare(topology.subscription(TOPIC, "settled", event))
-        world.one.work.queues.add(
-            Source(topology.subscription_queue(TOPIC, "settled"), TOPIC, path=b"/on", reader="settled")
-        )
-        world.one.receiver.policy = allows("shop")
-        emitted = SENT._replace(id="e1", event=event)
-        world.publish(Publication(topology.EVENTS, topology.event_key(event), encode(emitted), "e1", "event"))
-        (await world.one.next()).ok()
-        world.send(SENT._replace(event=event))
-        assert (await world.dead()).reason == "undecodable"
-        assert world.one.app.asked == []
-
-    story(test)
-
-
-def test_a_foreign_message_has_no_sender_that_could_be_allowed_and_is_kept_so_that_it_can_be_brought_back() -> None:
-    async def test(world: World) -> None:
-        one, delivery = world.one, Foreign()
-        one.receiver.policy = allows("legacy")
-        one.work.deliveries.take(one.work.queues.consumers[WORK], delivery)
-        letter = await world.dead()
-        assert (letter.reason, letter.sender) == ("denied", "")
-
-    story(test)
-
-
-@pytest.mark.parametrize(("attempts", "delays"), [(2, (7.0,)), (5, (0.0, 0.0))])
-def test_the_policy_says_how_often_a_durable_message_is_tried_and_when(attempts: int, delays: Any) -> None:
-    async def test(world: World) -> None:
-        world.one.receiver.policy = Policy("orders", retry=RetryPolicy(attempts, delays))
-        world.send(SENT)
-        for attempt in range(attempts):
-            if attempt:
-                await pass_time(max(0.0, delays[0] - 0.1))
-                assert not delays[0] or world.one.app.asked == []
-            (await world.one.next()).ok(b"", 500)
-        letter = await world.dead()
-        assert (letter.reason, letter.attempts) == ("attempts", attempts)
-
-    story(test)
-
-
-def test_an_operators_replay_counts_as_its_first_senders() -> None:
-    async def test(world: World) -> None:
-        operator = world.hub.connect(OPERATOR)
-        await operator.open()
-        world.one.receiver.policy = allows(SENDER)
-        replay = SENT._replace(proved_caller=SENDER, replays=1)
-        world.publish = lambda publication: operator.publish(publication, lambda fate: None)  # type: ignore[method-assign]
-        world.send(replay)
-        asked = await world.one.next()
-        assert asked.headers["Meshq-Caller"] == SENDER
-        asked.ok(b"", 500)
-        again = await world.one.next()
-        assert (again.headers["Meshq-Caller"], again.headers["Meshq-Attempt"]) == (SENDER, "2")
-        again.ok()
-        world.send(replay._replace(id="m2", proved_caller=""))
-        assert (await world.dead()).reason == "denied", (
-            "of an operator's own calls nothing else is believed than of others'"
-        )
-        world.send(SENT._replace(id="m3", caller=OPERATOR))
-        assert (await world.dead()).id == "m3"
-        world.one.receiver.policy = allows(OPERATOR)
-        world.send(SENT._replace(id="m4", caller=OPERATOR))
-        assert (await world.one.next()).headers["Meshq-Caller"] == OPERATOR
-
-    story(test)
-
-
-# --- waited calls -------------------------------------------------------------------------------------------------------------------
-
-
-def test_a_waited_call_of_one_that_is_not_allowed_is_answered_at_once() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        for number in range(2):
-            world.send(WAITED._replace(id=f"a{number}"))
-        await world.asked(2)
-        world.receiver.policy = allows("shop")
-        world.send(WAITED)
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert (fault.id, fault.code, fault.retryable) == ("m1", Code.DENIED, False)
-        await world.asked(2)
-        world.receiver.policy = allows("checkout")
-        world.app.asked[0].ok()
-        world.send(WAITED._replace(id="m2"))
-        await world.asked(3)
-
-    test_inbound_waited.run(test)
-
-
-@pytest.mark.parametrize(("users", "reason"), [("orders", "denied"), ("all", "")])
-def test_a_claim_of_a_waited_call_counts_where_nothing_is_proved(users: str, reason: str) -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.receiver.policy = allows("shop")
-        world.send(WAITED._replace(caller="shop"))
-        if reason:  # the answers of shop do not go to the queue of another
-            assert (await world.dead()).reason == reason
-            assert await world.ready() == (0, 0)
-        else:
-            await world.asked(1)
-
-    test_inbound_waited.run(test, users=users)
-
-
-def test_what_may_have_been_started_before_the_change_is_not_said_to_have_been_refused() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.receiver.policy = allows("shop")
-        await test_inbound_waited.lose_one(world, test_inbound_waited.POST)
-        fault = await world.reply()
-        assert isinstance(fault, Fault)
-        assert fault.code is Code.BAD_GATEWAY
-
-    test_inbound_waited.run(test)
-
-
-def test_a_waited_call_with_an_ordering_key_is_refused_too() -> None:
-    async def test(world: World) -> None:
-        queue = topology.key_queue(TOPIC, topology.partition_of("k"))
-        world.one.work.queues.add(Source(queue, TOPIC, ordered=True))
-        world.one.receiver.policy = allows("shop")
-        world.send(WAITED._replace(key="k"))
-        fault = await world.result()
-        assert isinstance(fault, Fault)
-        assert fault.code is Code.DENIED
-        world.one.receiver.policy = None
-        world.send(WAITED._replace(id="m2", key="k"))
-        await world.one.next()
-
-    story(test)
-
-
-def test_the_policy_says_how_often_a_waited_call_is_tried() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.receiver.policy = Policy("orders", retry=RetryPolicy(2))
-        world.send(test_inbound_waited.GET)
-        for attempt in (1, 2):
-            await world.asked(attempt)
-            world.app.asked[attempt - 1].fail(Failure.BROKEN)
-        assert isinstance(await world.reply(), Fault)
-        await settle()
-        await world.asked(2)
-
-    test_inbound_waited.run(test)
-
-
-def test_one_that_nobody_waits_for_and_may_not_be_made_is_dead() -> None:
-    async def test(world: test_inbound_waited.World) -> None:
-        world.receiver.policy = allows("shop")
-        world.send(WAITED, reply_to="")
-        letter = await world.dead()
-        assert (letter.reason, letter.sender) == ("denied", "checkout")
-
-    test_inbound_waited.run(test)
+    assert await dead_letter_reasons(harness) == ["undecodable"]
+    assert [request.target for request in orders.app.requests] == ["/on/paid"]
 
 
 @pytest.mark.parametrize(
-    ("sender", "reply_to", "answered"),
+    ("receiver_user", "publisher", "waits"),
     [
-        ("shop", "shop.results", True),
-        ("shop", "shop.one.a1", True),
-        ("shop", "billing.results", False),
-        ("shop", "x" * 255, False),
-        ("shop", "", False),
-        ("", "x" * 255, False),
-        ("", "billing.results", False),
+        ("orders", "shop", True),
+        ("orders", "orders", True),
+        ("orders", OPERATOR, True),
+        ("orders", "admin", False),
+        ("orders", "", False),
+        ("shared", "admin", True),
     ],
 )
-def test_an_answer_goes_to_its_sender_or_to_nobody(sender: str, reply_to: str, answered: bool) -> None:
-    """Also to none who gives no name: what the broker refuses there costs the channel of all answers."""
-    assert Origin(sender, False).own(reply_to) == (reply_to if answered else "")
+async def test_message_in_a_newer_wire_version_waits_only_if_its_publisher_may_call(
+    harness: Harness, receiver_user: str, publisher: str, waits: bool
+) -> None:
+    orders = await harness.start("orders", user=receiver_user)
+    await harness.set_route("orders", allow=["shop"])
+
+    await publish(harness, DURABLE, publisher, body=NEWER_VERSION)
+
+    assert await orders.metric("meshq_later_versions_total") == waits
+    assert await dead_letter_reasons(harness) == ([] if waits else ["undecodable"])
+
+
+async def test_waiting_message_in_a_newer_wire_version_is_dead_lettered_once_denied(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await publish(harness, DURABLE, "shop", body=NEWER_VERSION)
+
+    await harness.set_route("orders", allow=["gateway"])
+
+    (letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
+    assert "shop" in letter["detail"]
+    assert await orders.metric("meshq_later_versions_total") == 1
+
+
+async def test_redelivered_call_reports_its_unknown_outcome_instead_of_the_denial(harness: Harness) -> None:
+    killed = await harness.start("orders")
+    call = (await start_caller(harness, "shop")).call("orders", "POST /")
+    await killed.app.next_request()
+    await harness.start("orders")
+
+    await harness.set_route("orders", allow=["gateway"])
+    await killed.kill()
+
+    assert (await call).error == "bad-gateway"
+
+
+@pytest.mark.parametrize(
+    ("policy", "delays"),
+    [
+        ({"timeout": "9s"}, [1, 5]),
+        ({"retry": {"attempts": 2, "delays": ["7s"]}}, [7]),
+        ({"retry": {"attempts": 4, "delays": ["1s", "2s"]}}, [1, 2, 2]),
+    ],
+)
+async def test_retry_policy_overrides_the_retry_setting_for_durable_calls(
+    harness: Harness, policy: dict[str, Any], delays: list[int]
+) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="3:1s,5s")
+    orders.app.respond_with(500)
+    await harness.set_route("orders", **policy)
+
+    await (await start_caller(harness, "shop")).send("orders")
+    await asyncio.sleep(10)
+
+    assert [round(b.received_at - a.received_at, 1) for a, b in pairwise(orders.app.requests)] == delays
+    (letter,) = await harness.dead_letters("orders.v1")
+    assert (letter["reason"], letter["attempts"]) == ("attempts", len(delays) + 1)
+
+
+@pytest.mark.parametrize(("setting", "attempts"), [("5", 1), ("1", 2)])
+async def test_retry_policy_overrides_the_retry_setting_for_request_reply_calls(
+    harness: Harness, setting: str, attempts: int
+) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY=setting)
+    orders.app.handler = lambda request: request.reset()
+    await harness.set_route("orders", retry={"attempts": attempts})
+
+    response = await (await start_caller(harness, "shop")).call("orders")
+
+    assert (response.error, response.json()["retryable"]) == ("bad-gateway", attempts == 1)
+    assert len(orders.app.requests) == attempts

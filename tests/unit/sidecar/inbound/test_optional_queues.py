@@ -1,0 +1,32 @@
+"""MESHQ_DURABLE=0 and MESHQ_ORDERED=0: a service without the queues for durable or ordered calls."""
+
+import pytest
+
+from tests.support.harness import Harness
+
+DURABLE = {"Prefer": "respond-async, wait=5"}
+
+
+async def test_service_without_durable_messages_has_only_a_call_queue_and_a_reply_queue(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_DURABLE="0")
+    orders.app.respond_with(201)
+
+    assert (await orders.call("orders")).status == 201
+    subscription = orders.api("PUT /v1/subscriptions/paid", json={"event": "paid", "path": "/paid"})
+    for response in (await orders.call("orders", headers=DURABLE), await subscription):
+        assert (response.status, "MESHQ_DURABLE" in response.json()["detail"]) == (400, True)
+    reply_queue, call_queue = sorted(name for name in harness.hub.queue_names if name.startswith("meshq.orders."))
+    assert (reply_queue.startswith("meshq.orders.reply."), call_queue) == (True, "meshq.orders.v1.call")
+
+
+@pytest.mark.parametrize(("setting", "headers"), [("MESHQ_DURABLE", DURABLE), ("MESHQ_ORDERED", {"Meshq-Key": "k"})])
+async def test_queues_of_an_earlier_run_stay_in_use_after_they_are_disabled(
+    harness: Harness, setting: str, headers: dict[str, str]
+) -> None:
+    await (await harness.start("orders", **{setting: "1"})).terminate()
+
+    orders = await harness.start("orders", **{setting: "0"})
+    orders.app.respond_with(201)
+
+    assert (await orders.call("orders", headers=headers)).status == 201
+    assert any(f"{setting}=0" in record.getMessage() for record in harness.logs)

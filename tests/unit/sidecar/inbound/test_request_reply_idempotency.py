@@ -1,0 +1,199 @@
+"""Inbound request-reply calls with an `Idempotency-Key`."""
+
+import asyncio
+
+import pytest
+
+from tests.support.harness import Harness, Pod, Response
+
+QUEUE = "meshq.orders.v1.call"
+
+
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    return await harness.start("orders", **settings), await harness.start_client("checkout")
+
+
+def pay(caller: Pod, target: str = "/pay", body: bytes = b"x") -> "asyncio.Task[Response]":
+    return caller.call("orders", f"POST {target}", headers={"Idempotency-Key": "k"}, body=body)
+
+
+async def test_duplicate_gets_the_stored_response_from_another_instance(harness: Harness) -> None:
+    first_instance, checkout = await start(harness)
+    first_instance.app.respond_with(201, b"paid", headers={"X-Receipt": "7"})
+    await pay(checkout)
+    assert first_instance.app.requests[0].headers["Idempotency-Key"] == "k"
+    orders = await harness.start("orders")
+    await first_instance.terminate()
+
+    response = await pay(checkout)
+
+    assert (response.status, response.body, response.headers["X-Receipt"]) == (201, b"paid", "7")
+    assert response.headers["Meshq-Served-By"] == "orders/1.0.0/orders-1"
+    assert (orders.app.requests, await orders.metric("meshq_repeated_keys_total")) == ([], 1)
+    assert await harness.depth(QUEUE) == (0, 0)
+
+
+@pytest.mark.parametrize(("service", "user"), [("billing", "billing"), ("checkout", "intruder")])
+async def test_stored_response_is_not_returned_to_another_caller(harness: Harness, service: str, user: str) -> None:
+    orders, checkout = await start(harness)
+    other = await harness.start_client(service, user=user)
+    orders.app.respond_with(201, b"for checkout")
+    await pay(checkout)
+
+    orders.app.respond_with(201, b"for the other")
+
+    assert (await pay(other)).body == b"for the other"
+
+
+async def test_concurrent_duplicates_wait_for_the_response_without_taking_a_slot(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="2")
+    calls = [pay(checkout) for _ in range(3)]
+    first = await orders.app.next_request()
+
+    checkout.call("orders", "GET /other")
+    assert (await orders.app.next_request()).target == "/other"
+    first.respond(201, b"paid")
+
+    assert [(await call).body for call in calls] == [b"paid"] * 3
+    assert len(orders.app.requests) == 2
+
+
+@pytest.mark.parametrize("status", [404, 503, 502], ids=["404", "503", "reset"])
+async def test_duplicate_is_processed_after_the_first_call_fails(harness: Harness, status: int) -> None:
+    orders, checkout = await start(harness, MESHQ_RETRY="1")
+    first = pay(checkout)
+    request = await orders.app.next_request()
+    second = pay(checkout)
+    await harness.settle()
+    orders.app.respond_with(201)
+
+    request.reset() if status == 502 else request.respond(status)
+    await asyncio.sleep(1)
+
+    assert (first.result().status, second.result().status) == (status, 201)
+
+
+async def test_duplicate_gets_the_retry_state_of_the_failed_call(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(503, headers={"Meshq-Again": "step-2"})
+
+    await pay(checkout)
+    await pay(checkout)
+
+    assert [request.headers.get("Meshq-Again") for request in orders.app.requests] == [None, "step-2"]
+
+
+@pytest.mark.parametrize(
+    ("response_size", "target", "body", "status", "error"),
+    [
+        (4, "/pay", b"other", 422, "key-reused"),
+        (4, "/pay?other", b"x", 422, "key-reused"),
+        (65_537, "/pay", b"x", 409, "answer-not-kept"),
+    ],
+)
+async def test_duplicate_is_rejected_if_no_stored_response_matches(
+    harness: Harness, response_size: int, target: str, body: bytes, status: int, error: str
+) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201, bytes(response_size))
+    await pay(checkout)
+
+    response = await pay(checkout, target, body)
+
+    assert (response.status, response.error, response.json()["retryable"]) == (status, error, False)
+    assert len(orders.app.requests) == 1
+    assert await harness.depth(QUEUE) == (0, 0)
+
+
+@pytest.mark.parametrize(("status", "error", "processed"), [(200, "answer-not-kept", 1), (404, "bad-gateway", 2)])
+async def test_response_over_max_body_completes_the_key_only_if_it_is_a_success(
+    harness: Harness, status: int, error: str, processed: int
+) -> None:
+    orders, checkout = await start(harness, MESHQ_MAX_BODY="1000")
+    orders.app.respond_with(status, bytes(1001))
+
+    first, second = await pay(checkout), await pay(checkout)
+
+    assert (first.error, first.json()["retryable"]) == ("bad-gateway", False)
+    assert (second.error, len(orders.app.requests)) == (error, processed)
+
+
+async def test_store_outage_fails_calls_with_a_key_after_three_seconds_and_no_others(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+    harness.faults.outage("store", orders)
+    began = harness.now
+
+    response = await pay(checkout)
+
+    assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
+    assert 3 <= harness.now - began < 4
+    assert orders.app.requests == []
+    assert (await checkout.call("orders", "POST /pay")).status == 201
+
+
+async def test_response_is_returned_during_a_store_outage_and_stored_afterwards(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    first = pay(checkout)
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("store", orders):
+        request.respond(201, b"paid")
+        assert (await first).body == b"paid"
+
+    assert ((await pay(checkout)).body, len(orders.app.requests)) == (b"paid", 1)
+
+
+async def test_response_is_stored_before_it_is_returned_and_before_the_drain_ends(harness: Harness) -> None:
+    """Otherwise the caller could send a duplicate to another instance before the store has the response."""
+    orders, checkout = await start(harness)
+    call = pay(checkout)
+    request = await orders.app.next_request()
+    await orders.api("POST /v1/self/drain")
+    drained = orders.request("GET /v1/self/drain/wait")
+
+    harness.faults.latency("store", 2, orders)
+    request.respond(201)
+    await asyncio.sleep(1.5)
+
+    assert (call.done(), drained.done(), await harness.depth(QUEUE)) == (False, False, (0, 1))
+    assert ((await call).status, (await drained).status) == (201, 200)
+
+
+@pytest.mark.parametrize("waits_for", ["the store", "a free slot", "the first call"])
+async def test_pause_requeues_a_waiting_call_and_releases_its_key(harness: Harness, waits_for: str) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1" if waits_for == "a free slot" else "2")
+    if waits_for == "the first call":
+        pay(checkout)
+    with harness.faults.latency("store", 1, orders):
+        call = pay(checkout)
+        await harness.settle()
+    if waits_for != "the first call":
+        checkout.call("orders")
+    running = await orders.app.next_request()
+    await asyncio.sleep(0 if waits_for == "the store" else 1.5)
+
+    await orders.api("POST /v1/self/pause", json={})
+    assert await harness.depth(QUEUE) == (1, 1)
+    running.respond(503)
+    await asyncio.sleep(2)
+    orders.app.respond_with(201)
+    await orders.api("POST /v1/self/resume")
+    await harness.settle()
+
+    assert (call.result().status, call.result().headers["Meshq-Attempt"]) == (201, "1")
+
+
+async def test_call_that_is_redelivered_during_its_key_lookup_is_processed_once(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+    began = harness.now
+    with harness.faults.latency("store", 1, orders):
+        call = pay(checkout)
+        await harness.settle()
+
+    harness.faults.outage("broker", orders).end()
+
+    assert (await call).status == 201
+    assert harness.now - began < 3, "the lost delivery releases its claim"
+    assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 1)
