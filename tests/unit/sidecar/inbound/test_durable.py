@@ -270,6 +270,19 @@ async def test_call_without_response_is_retried_then_dead_lettered(
     assert ["MESHQ_APP_TIMEOUT" in record.getMessage() for record in warnings] == [failure == "timeout"] * 2
 
 
+async def test_failures_and_pending_retries_are_reported_for_scaling(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_RETRY="2:1m")
+    for status in (200, 500, 400):
+        await checkout.send("orders")
+        (await orders.app.next_request()).respond(status)
+
+    await asyncio.sleep(10)
+
+    (report,) = [each.report for each in await harness.registry.reports() if each.service == "orders"]
+    work = report.work["orders.v1"]
+    assert (work.handled, work.failed, work.last_failure, report.retrying) == (3, 2, "400", {"orders.v1": 1})
+
+
 async def test_4xx_is_dead_lettered_immediately_with_request_and_response(harness: Harness) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders", "POST /a?b", body=b"order")
@@ -463,10 +476,11 @@ async def test_invalid_messages_without_ids_each_get_a_dead_letter(harness: Harn
     assert await harness.depth(WORK) == (0, 0)
 
 
+@pytest.mark.parametrize("user", ["orders", "guest"])
 async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, user: str
 ) -> None:
-    orders = await harness.start("orders")
+    orders = await harness.start("orders", user=user)
     await publish(harness, NEWER_VERSION)
     for seconds, count in ((63, 1), (2, 2)):
         await asyncio.sleep(seconds)

@@ -52,6 +52,13 @@ def native_publications(pod: Pod) -> list[Any]:
     return [publication for publication in pod.broker.published if publication.plain is not None]
 
 
+async def reported_failures(harness: Harness) -> tuple[int, int]:
+    """Return the counts in the next scaling report: failed attempts, and 5xx responses that a client received."""
+    await asyncio.sleep(10)
+    (work,) = (await harness.registry.reports())[0].report.work.values()
+    return work.failed, work.errors
+
+
 # --- delivery ---------------------------------------------------------------------------------------------------------
 
 
@@ -75,6 +82,16 @@ async def test_native_message_in_mesh_queue_is_retried_dead_lettered_and_replaye
         assert (request.id, request.method, request.target, request.body) == (letter["id"], "POST", "/", b"\x00\xff")
         assert [request.headers[name] for name in ("Content-Type", "X", "Meshq-Durable")] == ["text/plain", "1", "1"]
         assert "Meshq-Caller" not in request.headers
+
+
+async def test_native_message_in_call_queue_without_reply_address_is_processed_once(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(500)
+
+    await publish(harness, queue="meshq.orders.v1.call")
+
+    assert (await harness.depth("meshq.orders.v1.call"), orders.broker.published) == ((0, 0), [])
+    assert [request.body for request in orders.app.requests] == [b"raw"]
 
 
 @pytest.mark.parametrize("source", [FROM_QUEUE, FROM_EXCHANGE])
@@ -232,6 +249,7 @@ async def test_waiting_client_gets_any_response_and_nothing_is_retried(
     assert (reply.key, reply.body, reply.plain["headers"]["http-status"]) == (reply_to, b"body", status)
     assert (reply.plain["correlation_id"], reply.plain["content_type"]) == (b"c-7", "application/octet-stream")
     assert await orders.metric("meshq_results_unroutable_total") == 0
+    assert await reported_failures(harness) == (0, int(status == 503))
 
 
 @pytest.mark.parametrize(("options", "reply_to"), [({"answers": False}, "berlin"), ({}, WORK)])
@@ -258,6 +276,7 @@ async def test_error_response_that_no_client_receives_is_retried(harness: Harnes
 
     assert (retry.attempt, await harness.depth("invoices")) == (2, (0, 0))
     assert (await harness.depth("meshq.orders.v1.on.invoices"), await harness.dead_letters("orders.v1")) == ((0, 0), [])
+    assert await reported_failures(harness) == (1, 0)
 
 
 async def test_waiting_client_gets_502_if_its_message_is_dead_lettered(harness: Harness) -> None:
