@@ -207,14 +207,18 @@ def is_of_its_keys(answer: object) -> bool:
     return type(answer) is exceptions.ResponseError and " script: " in str(answer) and not _lacks_a_right(answer)
 
 
+_ACL_FAILURE_7_0 = "The user executing the script can't"
+_ACL_FAILURE = "ACL failure in script: "
+"""How Redis 7.2 and later, and Valkey, begin the error of a function that lacks a permission."""
+
+
 def _lacks_a_right(error: exceptions.ResponseError) -> bool:
-    return isinstance(error, exceptions.NoPermissionError) or str(error).startswith(
-        "The user executing the script can't"
-    )
+    return isinstance(error, exceptions.NoPermissionError) or str(error).startswith((_ACL_FAILURE, _ACL_FAILURE_7_0))
 
 
 def _said(error: BaseException) -> str:
-    return str(error).partition(" script: ")[0].removesuffix(".")  # the rest is the place in the script
+    text = str(error).removeprefix(_ACL_FAILURE)
+    return text.partition(" script: ")[0].removesuffix(".")  # the rest is the place in the script
 
 
 def _root(error: BaseException) -> BaseException:
