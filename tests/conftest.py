@@ -22,7 +22,13 @@ from tests.compat import programs
 from tests.support import ROOT
 from tests.support.harness import Harness
 from tests.support.servers import find, kubernetes, redis_sets, requirements
-from tests.support.servers.docker import SMALL_PLAN, docker_available, rabbitmq_container, redis_container
+from tests.support.servers.docker import (
+    RABBITMQ_IMAGE,
+    SMALL_PLAN,
+    docker_available,
+    rabbitmq_container,
+    redis_container,
+)
 from tests.support.servers.processes import NoServer
 from tests.support.servers.processes import free_port as find_free_port
 from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
@@ -41,7 +47,7 @@ NO_DOCKER = "no Docker engine answers"
 
 def _without_docker() -> bool:
     """Whether tests in containers are left out: never in CI, where they fail instead."""
-    return not os.environ.get("CI") and not docker_available()
+    return find.LONG and not os.environ.get("CI") and not docker_available()
 
 
 def _without_kubernetes() -> list[str]:
@@ -76,7 +82,7 @@ def pytest_report_header() -> list[str]:
         said.append(
             f"no {', '.join(absent)}, so the tests marked `kubernetes` are left out: `make need-kubernetes` brings them"
         )
-    if absent := programs.missing():
+    if find.LONG and (absent := programs.missing()):
         said.append(f"not here, so apps and clients of theirs are left out: {', '.join(absent)}")
     return said
 
@@ -253,10 +259,19 @@ def broker_url(rabbitmq: Cluster, vhost: str) -> str:
 
 
 @pytest.fixture(scope="session")
-def redis_server() -> Iterator[RedisDatabases]:
-    """The Redis of this session. Tests that break it take `fault_redis`."""
-    with find.any_redis() as server:
+def _session_redis() -> Iterator[RedisServer]:
+    with find.own_redis() as server:
         yield server
+
+
+@pytest.fixture(scope="module")
+def redis_server(request: pytest.FixtureRequest) -> Iterator[RedisDatabases]:
+    """A Redis that no other worker uses while this file runs. Tests that break it take `fault_redis`."""
+    if os.environ.get(find.REDIS_URL):
+        with find.any_redis() as server:
+            yield server
+    else:
+        yield request.getfixturevalue("_session_redis")
 
 
 @pytest.fixture
@@ -314,7 +329,7 @@ def free_port() -> int:
 @pytest.fixture(scope="session")
 def rabbitmq4() -> Iterator[Cluster]:
     """RabbitMQ 4, one node in a container, with the limits of a small managed one; for tests marked `docker`."""
-    with rabbitmq_container("rabbitmq:4-management", SMALL_PLAN) as cluster:
+    with rabbitmq_container(RABBITMQ_IMAGE, SMALL_PLAN) as cluster:
         yield cluster
 
 
@@ -328,5 +343,5 @@ def rabbitmq3() -> Iterator[Cluster]:
 @pytest.fixture(scope="session")
 def redis8() -> Iterator[RedisDatabases]:
     """Redis 8 in a container; for tests marked `docker`."""
-    with redis_container("redis:8") as server:
+    with redis_container() as server:
         yield server

@@ -26,14 +26,14 @@ from meshq.ports import BrokerAway, BrokerState, Delivery, Published
 from tests.contract.broker.backends import Recorder, eventually, message, published, queue
 from tests.support.fakes.doubles import Counted, Pictured, caller
 from tests.support.rigs.receiver import TOPIC, Receiver
-from tests.support.servers.processes import NoServer
-from tests.support.servers.rabbitmq import Cluster, installed, local_cluster
+from tests.support.servers.find import own_rabbitmq
+from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = pytest.mark.rabbitmq
 
 ORDERS = "meshq.orders.v1.work"
 ALARMS = {
-    "memory": (("set_vm_memory_high_watermark", "0.000001"), ("set_vm_memory_high_watermark", "0.1")),
+    "memory": (("set_vm_memory_high_watermark", "0.000001"), ("set_vm_memory_high_watermark", "0.4")),
     "disk": (("set_disk_free_limit", "900GB"), ("set_disk_free_limit", "50MB")),
 }
 
@@ -41,10 +41,7 @@ ALARMS = {
 @pytest.fixture(scope="module")
 def node() -> Iterator[Cluster]:
     """One node that is nobody else's."""
-    script = installed()
-    if script is None:
-        raise NoServer("an alarm needs a node of its own: install RabbitMQ on this machine")
-    with local_cluster(script, size=1) as cluster:
+    with own_rabbitmq(1) as cluster:
         yield cluster
 
 

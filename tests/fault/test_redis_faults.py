@@ -5,7 +5,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
@@ -19,9 +18,9 @@ from meshq.core.instances import Instance, Load, Snapshot, State
 from meshq.core.names import parse_version
 from meshq.ports import OnceState, RegistryAway, StoreAway
 from tests.fault.proxy import proxies
-from tests.support.servers.processes import LOOPBACK, free_port
+from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.redis import RedisDatabases
-from tests.support.servers.redis_sets import Node, Sentinel, key_slot, redis_cluster
+from tests.support.servers.redis_sets import Node, Sentinel, key_slot, persistent_redis, redis_cluster
 
 pytestmark = pytest.mark.redis
 
@@ -85,12 +84,10 @@ async def pass_time(server: RedisDatabases, ttls: float) -> None:
 
 
 @pytest.fixture
-def lasting(tmp_path: Path) -> Iterator[Node]:
+def lasting() -> Iterator[Node]:
     """A Redis that keeps what it has when it is killed."""
-    node = Node(tmp_path / "redis", free_port(), {"appendonly": "yes", "appendfsync": "always"})
-    node.start()
-    yield node
-    node.kill()
+    with persistent_redis() as node:
+        yield node
 
 
 @pytest.mark.parametrize("count", [pytest.param(2, marks=pytest.mark.long), 20])
@@ -237,7 +234,7 @@ def test_a_master_that_is_made_a_replica_is_left(fault_sentinel: Sentinel) -> No
 def test_connections_cut_anywhere_lose_no_change(redis_url: str, redis_server: RedisDatabases, back: bool) -> None:
     async def test() -> None:
         path = redis_url.rpartition("/")[2]
-        with proxies([(LOOPBACK, redis_server.port)]) as (proxy,):
+        with proxies([(redis_server.host, redis_server.port)]) as (proxy,):
             cut = f"redis://{LOOPBACK}:{proxy.port}/{path}"
             async with registries(cut, 1) as (owner,), registries(redis_url, 1) as (reader,):
                 generation = await owner.register(instance("a", ttl_ms=LONG_MS))

@@ -5,7 +5,6 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 
 import pytest
 import redis
@@ -27,7 +26,7 @@ from tests.contract.broker.backends import eventually
 from tests.contract.registry.backends import PROMPTLY, instance, only, waiting
 from tests.contract.store.backends import LONG, PATIENCE
 from tests.support.servers.redis import RedisDatabases
-from tests.support.servers.redis_sets import MASTER, PASSWORD, Node, RedisCluster, Sentinel, TlsRedis, tls_redis
+from tests.support.servers.redis_sets import MASTER, PASSWORD, RedisCluster, Sentinel, TlsRedis, tls_redis
 from tests.support.users import MESH, RedisUsers, limited
 
 pytestmark = pytest.mark.redis
@@ -98,7 +97,7 @@ async def test_a_user_with_the_rights_of_the_mesh_needs_no_more(redis_url: str) 
         for words in ("'GET', 'other'", "'KEYS', '*'"):
             code = f"#!lua name=mine\nredis.register_function('mine', function() return redis.call({words}) end)"
             other.execute_command("FUNCTION", "LOAD", "REPLACE", code)
-            with pytest.raises(redis.exceptions.ResponseError, match="The user executing the script can't"):
+            with pytest.raises(redis.exceptions.ResponseError, match=r"The user executing|ACL failure in script"):
                 other.fcall("mine", 0)
 
 
@@ -116,13 +115,22 @@ async def test_a_missing_right_is_named(redis_url: str) -> None:
         client.execute_command("ACL", "SETUSER", users.name(OPERATOR), "resetkeys", "~elsewhere:*")
     async with both(users.of(OPERATOR)) as (registry, store):
         with pytest.raises(
-            RegistryAway, match=r"refuses a command: .*no permissions.*; give the user the rights that meshq needs"
+            RegistryAway, match=r"refuses a command: .*[Nn]o permissions.*; give the user the rights that meshq needs"
         ):
             await registry.snapshot()
         with pytest.raises(
-            StoreAway, match=r"refuses a command: .*no permissions.*; give the user the rights that meshq needs"
+            StoreAway, match=r"refuses a command: .*[Nn]o permissions.*; give the user the rights that meshq needs"
         ):
             await store.start("orders", ["r"])
+
+
+async def test_command_denied_inside_a_function_is_reported_as_a_missing_permission(redis_url: str) -> None:
+    users = RedisUsers(redis_url)
+    with redis.Redis.from_url(redis_url) as client:
+        client.execute_command("ACL", "SETUSER", users.name(OPERATOR), "-zadd")
+    async with both(users.of(OPERATOR)) as (registry, _):
+        with pytest.raises(RegistryAway, match="meshq policy apply"):
+            await registry.register(instance())
 
 
 # --- a cluster ------------------------------------------------------------------------------------------------------------------
@@ -220,18 +228,16 @@ async def test_a_question_to_sentinels_that_is_cancelled_at_any_step_leaves_no_c
     assert asking.result() == ("127.0.0.1", redis_sentinel.master.port)
 
 
-async def test_one_password_for_all_need_be_given_once(
-    redis_sentinel: Sentinel, tmp_path: Path, free_port: int
-) -> None:
+async def test_one_password_for_all_need_be_given_once(redis_sentinel: Sentinel) -> None:
     watch = {
         "requirepass": PASSWORD,
         "sentinel monitor": f"other 127.0.0.1 {redis_sentinel.master.port} 1",
         "sentinel auth-pass": f"other {PASSWORD}",
     }
-    sentinel = Node(tmp_path / "sentinel", free_port, watch, sentinel=True)
+    sentinel = redis_sentinel.extra_sentinel(watch)
     await asyncio.to_thread(sentinel.start)
     try:
-        async with both(f"redis+sentinel://:{PASSWORD}@127.0.0.1:{free_port}/other") as (registry, _):
+        async with both(f"redis+sentinel://:{PASSWORD}@127.0.0.1:{sentinel.port}/other") as (registry, _):
             await registry.snapshot()
     finally:
         sentinel.kill()
@@ -281,7 +287,7 @@ async def refusal(url: str) -> str:
 async def test_a_wrong_kind_of_server_is_named(
     redis_server: RedisDatabases, redis_cluster: RedisCluster, redis_sentinel: Sentinel, free_port: int
 ) -> None:
-    plain = f"127.0.0.1:{redis_server.port}"
+    plain = f"{redis_server.host}:{redis_server.port}"
     cluster = redis_cluster.owner("meshq:test:claim:{orders}:r").port
     elsewhere = next(node.port for node in redis_cluster.nodes if node.port != cluster)
     assert "is not a cluster: give MESHQ_REGISTRY_URL as redis://" in await refusal(f"redis+cluster://{plain}")

@@ -1,50 +1,70 @@
-"""`python -m tests.support.servers`: say where the tests' RabbitMQ and Redis come from; as root on Debian, install what is missing.
-With `--installed`, install them there even where containers would do, so that every run is on the same ones."""
+"""Prepare this machine for the tests: `python -m tests.support.servers [REQUIREMENT ...]`.
+
+A requirement is `servers` (RabbitMQ and Redis), `libfaketime` or the name of a program. As root on Debian, missing ones
+are installed. For other users only missing servers are an error: a test that lacks a program is skipped.
+"""
 
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.servers import faketime, rabbitmq, redis
-from tests.support.servers.find import RABBITMQ_URL, REDIS_URL, rabbitmq_source, redis_source
+from tests.support.servers import docker, faketime, find, rabbitmq, redis
+from tests.support.servers.processes import NoServer
+from tests.support.servers.requirements import DEBIAN_PACKAGES
 
-NEEDS: tuple[tuple[str, str, str, Callable[[], str | None], Callable[[], object]], ...] = (
-    ("RabbitMQ", "rabbitmq-server", RABBITMQ_URL, rabbitmq_source, rabbitmq.installed),
-    ("Redis", "redis-server", REDIS_URL, redis_source, redis.installed),
+SERVERS = (
+    ("RabbitMQ", find.RABBITMQ_URL, docker.RABBITMQ_IMAGE, "rabbitmq-server", rabbitmq.installed),
+    ("Redis", find.REDIS_URL, docker.REDIS_IMAGE, "redis-server", redis.installed),
 )
-"""Each with its Debian package, the variable that names a running one, where it would come from, and what is installed."""
 
 
-TOOLS: tuple[tuple[str, Callable[[], str | None]], ...] = (
-    ("iptables", lambda: shutil.which("iptables")),
-    ("libfaketime", faketime.library),
-    ("nginx", lambda: shutil.which("nginx")),
-    ("openssl", lambda: shutil.which("openssl")),
-    ("prometheus", lambda: shutil.which("promtool")),
-)
-"""Debian packages that single tests need, and where what they bring is found. Those tests fail without."""
-
-
-def main(arguments: list[str]) -> int:
-    wants_installed = "--installed" in arguments and _can_install()
-    missing = [need for need in NEEDS if not (need[4]() if wants_installed else need[3]())]
-    if missing and not _can_install():
-        names = " and ".join(name for name, *_ in missing)
-        variables = " and ".join(variable for _, _, variable, *_ in missing)
-        print(f"the tests need {names}: install it, start Docker, or set {variables} to a running one", file=sys.stderr)
+def main(requirements: list[str]) -> int:
+    try:
+        packages = _prepare_servers() if "servers" in requirements else []
+    except NoServer as error:
+        print(f"tests: {error}", file=sys.stderr)
         return 1
-    packages = [package for _, package, *_ in missing]
-    packages += [package for package, find in TOOLS if find() is None and _can_install()]
+    missing = [name for name in requirements if name != "servers" and not _is_installed(name)]
+    if _can_install():
+        packages += sorted({DEBIAN_PACKAGES.get(name, name) for name in missing})
+    elif missing:
+        print(f"tests: {', '.join(missing)} not found; the tests that need them will be skipped", flush=True)
     if packages:
-        print(f"tests: installing the Debian package(s) {' '.join(packages)}", flush=True)
+        print(f"tests: installing the Debian packages {' '.join(packages)}", flush=True)
         _install(packages)
-    for name, _, _, source, _ in NEEDS:
-        print(f"tests: {name} is {source()}", flush=True)
     return 0
+
+
+def _is_installed(name: str) -> bool:
+    return bool(faketime.library() if name == "libfaketime" else shutil.which(name))
+
+
+def _prepare_servers() -> list[str]:
+    """Report the source of each server and pull its image. Returns the Debian packages to install."""
+    packages = []
+    for name, variable, image, package, installed in SERVERS:
+        program = installed()
+        if os.environ.get(variable):
+            source = variable
+        elif find.uses_docker(program):
+            try:
+                docker.pull(image)
+            except NoServer as error:
+                raise NoServer(f"{error}\nSet {find.SERVERS}=installed to use installed servers instead.") from error
+            source = f"the Docker image {image.partition('@')[0]}"
+        elif program:
+            source = str(program)
+        elif _can_install():
+            packages.append(package)
+            source = f"the Debian package {package}"
+        else:
+            raise NoServer(f"{name} not found: start Docker, install {package}, or set {variable}")
+        print(f"tests: {name} comes from {source}", flush=True)
+    return packages
 
 
 def _can_install() -> bool:

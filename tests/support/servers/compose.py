@@ -1,38 +1,33 @@
 """broker-config/compose.yaml without `docker compose`, which not every machine with Docker has: its services started one by
 one, each of its keys that matters done by hand. Ports are free ones instead of the file's."""
 
-import os
-import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any, Self
 
 from ruamel.yaml import YAML
 from testcontainers.core.network import Network
 
-from tests.support.servers.docker import ContainerProcess, container
+from tests.support.servers.docker import COMPOSE_FILE, ContainerProcess, container
 from tests.support.servers.management import Management
-from tests.support.servers.processes import LOOPBACK, free_port, listening, wait_for
-from tests.support.servers.rabbitmq import BROKER_CONFIG, START_TIMEOUT, Cluster
+from tests.support.servers.processes import LOOPBACK, NoServer, free_port, wait_for
+from tests.support.servers.rabbitmq import BROKER_CONFIG, ERLANG_OPTIONS, START_TIMEOUT, STARTED, TEST_SETTINGS, Cluster
 from tests.support.servers.redis import RedisDatabases
 
-FILE = BROKER_CONFIG / "compose.yaml"
 USER = PASSWORD = "meshq"
 """As the file's own comment says."""
 VHOST = "default"
 
 
 def load() -> dict[str, Any]:
-    found: dict[str, Any] = YAML(typ="safe").load(FILE)
+    found: dict[str, Any] = YAML(typ="safe").load(COMPOSE_FILE)
     return found
 
 
 class Service:
     """A service of the file in a container."""
 
-    def __init__(self, name: str, file: dict[str, Any], network: Network, folder: Path) -> None:
+    def __init__(self, name: str, file: dict[str, Any], network: Network) -> None:
         self.name = name
         self._network = network
         self.spec = file["services"][name]
@@ -44,8 +39,8 @@ class Service:
             self._container.with_command(self.spec["command"])
         self.process = ContainerProcess(self._container)
         for config in self.spec["configs"]:
-            source = _written(file["configs"][config["source"]], folder / config["source"])
-            self._container.with_volume_mapping(source, config["target"])
+            # Copied, not mounted: the engine may run in a virtual machine that does not share this directory.
+            self._container.with_copy_into_container(_content(file["configs"][config["source"]]), config["target"])
         self._volumes: list[str] = []
         for volume in self.spec["volumes"]:
             source, target = volume.split(":")
@@ -53,7 +48,11 @@ class Service:
             self._container.with_volume_mapping(self._volumes[-1], target, "rw")
 
     def __enter__(self) -> Self:
-        self.process.start()
+        try:
+            self.process.start()
+        except BaseException:
+            self._container.stop()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -76,13 +75,9 @@ class Service:
         return self._container.exec(["sh", "-c", self.spec["healthcheck"]["test"]]).exit_code == 0
 
 
-def _written(config: dict[str, str], file: Path) -> Path:
-    """The file to mount for a `configs` entry."""
-    if "file" in config:
-        return (FILE.parent / config["file"]).resolve()
-    file.write_text(config["content"])
-    file.chmod(0o644)
-    return file
+def _content(config: dict[str, str]) -> bytes:
+    """Return the content of a `configs` entry."""
+    return (BROKER_CONFIG / config["file"]).read_bytes() if "file" in config else config["content"].encode()
 
 
 class ComposeNode:
@@ -109,12 +104,10 @@ class ComposeNode:
         self.start()  # without Mnesia
 
     def pause(self) -> None:
-        self.service.handle.pause()
+        self.service.process.pause()
 
     def resume(self) -> None:
-        self.service.handle.reload()
-        if self.service.handle.status == "paused":
-            self.service.handle.unpause()
+        self.service.process.resume()
 
     def cut(self) -> None:
         self.service.network.disconnect(self.service.handle)
@@ -132,14 +125,38 @@ class ComposeNode:
             raise RuntimeError(f"rabbitmqctl {' '.join(arguments)}: {said}")
         return said
 
+    def keeps(self, vhost: str, queue: str) -> bool:
+        search = 'grep -qaF -- "$0" /var/lib/rabbitmq/mnesia/*/quorum/*/names.dets'
+        return bool(self.service.handle.exec_run(["sh", "-c", search, f"{vhost}_{queue}"]).exit_code == 0)
+
     def wait_ready(self, timeout: float = START_TIMEOUT) -> None:
-        wait_for(lambda: listening(self.amqp_port) and self.service.healthy(), timeout, f"{self.name} ready", poll=0.5)
+        # Docker accepts connections on a published port before the server listens, so only the log can tell.
+        process = self.service.process
+        wait_for(lambda: process.said(STARTED) or not process.running, timeout, f"{self.name} ready", poll=0.25)
+        if not process.running:
+            raise NoServer(f"{self.name} stopped; the end of its log:\n{process.tail()}")
+
+
+@contextmanager
+def compose_node(settings: str = "") -> Iterator[Cluster]:
+    """Run the file's first RabbitMQ node alone, without its definitions. `settings` are extra rabbitmq.conf lines."""
+    file = load()
+    spec = file["services"]["rabbitmq-1"]
+    spec["configs"] = [config for config in spec["configs"] if not config["source"].endswith(".json")]
+    spec["volumes"] = []
+    spec["environment"] = spec["environment"] | ERLANG_OPTIONS
+    file["configs"]["cluster.conf"] = {"content": f"{TEST_SETTINGS}loopback_users.guest = false\n{settings}\n"}
+    with Network() as network, Service("rabbitmq-1", file, network) as service:
+        node = ComposeNode(service)
+        cluster = Cluster([node], [(LOOPBACK, node.amqp_port)], Management([(LOOPBACK, node.management_port)]))
+        cluster.wait_healthy()
+        yield cluster
 
 
 @contextmanager
 def compose_cluster() -> Iterator[Cluster]:
     """The file's three RabbitMQ nodes, healthy when the body runs."""
-    with _network() as (network, folder), ExitStack() as stack:
+    with Network() as network, ExitStack() as stack:
         file = load()
         for name, service in file["services"].items():
             if name.startswith(
@@ -148,7 +165,7 @@ def compose_cluster() -> Iterator[Cluster]:
                 ports = {*service["ports"], "15672:15672", "15692:15692"}
                 service["ports"] = sorted(ports, key=lambda port: port.count(":"))
         names = [name for name in file["services"] if name.startswith("rabbitmq-")]
-        nodes = [ComposeNode(stack.enter_context(Service(name, file, network, folder))) for name in names]
+        nodes = [ComposeNode(stack.enter_context(Service(name, file, network))) for name in names]
         addresses = [(LOOPBACK, node.amqp_port) for node in nodes]
         management = Management([(LOOPBACK, node.management_port) for node in nodes], USER, PASSWORD)
         cluster = Cluster(nodes, addresses, management, USER, PASSWORD)
@@ -159,16 +176,6 @@ def compose_cluster() -> Iterator[Cluster]:
 @contextmanager
 def compose_redis() -> Iterator[RedisDatabases]:
     """The file's Redis, healthy when the body runs."""
-    with _network() as (network, folder), Service("redis", load(), network, folder) as service:
+    with Network() as network, Service("redis", load(), network) as service:
         wait_for(service.healthy, START_TIMEOUT, "Redis healthy")
         yield RedisDatabases(f"redis://:{PASSWORD}@{LOOPBACK}:{service.ports[6379]}")
-
-
-@contextmanager
-def _network() -> Iterator[tuple[Network, Path]]:
-    folder = Path(tempfile.mkdtemp(prefix="meshq-compose-", dir=os.environ.get("TMPDIR", "/tmp")))
-    try:
-        with Network() as network:
-            yield network, folder
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)

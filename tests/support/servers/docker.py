@@ -3,22 +3,28 @@
 import functools
 import gc
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import docker
-from docker.errors import DockerException
+from docker.errors import DockerException, ImageNotFound
+from ruamel.yaml import YAML
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.image import DockerImage
 from testcontainers.core.network import Network
 
 from tests.support import ROOT
 from tests.support.servers.management import Management
-from tests.support.servers.processes import LOOPBACK, free_port, wait_for
-from tests.support.servers.rabbitmq import START_TIMEOUT, Cluster
-from tests.support.servers.redis import RedisDatabases, RedisServer
+from tests.support.servers.processes import LOOPBACK, NoServer, free_port, wait_for
+from tests.support.servers.rabbitmq import BROKER_CONFIG, START_TIMEOUT, Cluster
+from tests.support.servers.redis import Process, RedisDatabases, RedisServer
+
+COMPOSE_FILE = BROKER_CONFIG / "compose.yaml"
+_services = YAML(typ="safe").load(COMPOSE_FILE)["services"]
+RABBITMQ_IMAGE: str = _services["rabbitmq-1"]["image"]
+REDIS_IMAGE: str = _services["redis"]["image"]
 
 
 @functools.cache
@@ -45,6 +51,7 @@ def _answers() -> bool:
         client.close()
 
 
+@functools.cache
 def here(image: str) -> str:
     """`image`, or its tag alone where this engine has that and not the digest: one that reaches no registry."""
     tag, _, digest = image.partition("@")
@@ -56,6 +63,21 @@ def here(image: str) -> str:
     finally:
         client.close()
     return tag if tag in known and f"{tag.rpartition(':')[0]}@{digest}" not in known else image
+
+
+def pull(image: str) -> None:
+    """Pull an image unless the engine has it. Raises NoServer."""
+    client = docker.from_env()
+    try:
+        client.images.get(here(image))
+    except ImageNotFound:
+        print(f"tests: pulling {image.partition('@')[0]}", flush=True)
+        try:
+            client.images.pull(image)
+        except DockerException as error:
+            raise NoServer(f"Docker cannot pull {image}: {error}") from error
+    finally:
+        client.close()
 
 
 def as_specified(pod: Mapping[str, Any], container: Mapping[str, Any]) -> dict[str, Any]:
@@ -107,57 +129,106 @@ def rabbitmq_container(image: str, settings: Path) -> Iterator[Cluster]:
     when the body runs."""
     amqp, http = free_port(), free_port()
     made = container(image, {5672: amqp, 15672: http}).with_env("RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management")
-    with made.with_volume_mapping(settings, "/etc/rabbitmq/conf.d/90-tests.conf"):
+    with made.with_copy_into_container(settings, "/etc/rabbitmq/conf.d/90-tests.conf"):
         management = Management([(LOOPBACK, http)])
         wait_for(lambda: management.answers("health/checks/port-listener/5672"), START_TIMEOUT, f"{image} ready")
         yield Cluster((), [(LOOPBACK, amqp)], management)
 
 
 class ContainerProcess:
-    """A container on fixed ports, driven as a process is."""
+    """A container on fixed ports with the interface of ServerProcess."""
 
     def __init__(self, made: DockerContainer) -> None:
         self.container = made
         self._created = False
+        self._log_start = 0
+
+    @property
+    def running(self) -> bool:
+        if not self._created:
+            return False
+        self._handle.reload()
+        return bool(self._handle.status in ("running", "paused"))
+
+    @property
+    def _handle(self) -> Any:
+        return self.container.get_wrapped_container()
 
     def start(self) -> None:
-        if self._created:
-            self.container.get_wrapped_container().start()
-        else:
+        if not self._created:
             self.container.start()
             self._created = True
+        elif not self.running:
+            self._log_start = len(self._handle.logs())
+            self._handle.start()
 
     def kill(self) -> None:
-        running = self.container.get_wrapped_container()
-        running.kill()
-        running.wait()
+        if self.running:
+            self._handle.kill()
+            self._handle.wait()
 
     def stop(self) -> None:
-        self.container.get_wrapped_container().stop(timeout=30)
+        self.resume()
+        self._handle.stop(timeout=30)
 
     def pause(self) -> None:
-        self.container.get_wrapped_container().pause()
+        self._handle.pause()
 
     def resume(self) -> None:
-        self.container.get_wrapped_container().unpause()
+        self._handle.reload()
+        if self._handle.status == "paused":
+            self._handle.unpause()
+
+    def said(self, text: str) -> bool:
+        """Whether its output since the last start contains `text`."""
+        return text.encode() in self._handle.logs()[self._log_start :]
 
     def tail(self) -> str:
-        return "".join(text.decode(errors="replace") for text in self.container.get_logs())[-2000:]
+        return str(self._handle.logs(tail=15).decode(errors="replace"))
+
+
+class ContainerRedis(ExitStack):
+    """A RedisHost that runs each server in a container. Leaving the context removes the containers.
+
+    Cluster nodes and Sentinels announce each other's addresses to clients, so an address must be valid both inside and
+    outside the containers. Docker Desktop has no host networking by default. Several servers therefore share the
+    network namespace of an idle container, which publishes each of `ports` under the same number.
+    """
+
+    def __init__(self, ports: Sequence[int]) -> None:
+        super().__init__()
+        self._ports = {port: port for port in ports}
+        self._network_owner: DockerContainer | None = None
+
+    def process(self, port: int, config: str, files: Mapping[str, bytes], arguments: Sequence[str] = ()) -> Process:
+        # Bypass the image's entrypoint: it switches to a user who cannot write to the copied files.
+        options = {"entrypoint": "redis-server", "working_dir": "/meshq"}
+        if len(self._ports) == 1:
+            made = container(REDIS_IMAGE, self._ports).with_kwargs(**options)
+        else:
+            made = container(REDIS_IMAGE).with_kwargs(**options, network_mode=self._shared_network())
+        made.with_command(["/meshq/redis.conf", *arguments])
+        text = f"bind 0.0.0.0\nprotected-mode no\nport {port}\n{config}"
+        for name, content in {**files, "redis.conf": text.encode()}.items():
+            made.with_copy_into_container(content, f"/meshq/{name}")
+        self.callback(made.stop)
+        return ContainerProcess(made)
+
+    def _shared_network(self) -> str:
+        if self._network_owner is None:
+            idle = container(REDIS_IMAGE, self._ports).with_kwargs(entrypoint="sleep").with_command("infinity")
+            self._network_owner = self.enter_context(idle)
+        return f"container:{self._network_owner.get_container_id()}"
 
 
 @contextmanager
-def redis_container(image: str) -> Iterator[RedisServer]:
-    """A Redis from `image`, without persistence, answering when the body runs."""
+def redis_container() -> Iterator[RedisServer]:
+    """Run one Redis server in a container."""
     port = free_port()
-    process = ContainerProcess(
-        container(image, {6379: port}).with_command("redis-server --protected-mode no --save ''")
-    )
-    server = RedisServer(port, process)
-    try:
+    with ContainerRedis([port]) as host:
+        server = RedisServer(host, port)
         server.start()
         yield server
-    finally:
-        process.container.stop()
 
 
 class Servers(NamedTuple):
@@ -172,8 +243,8 @@ class Servers(NamedTuple):
 def servers_by_name() -> Iterator[Servers]:
     """A RabbitMQ and a Redis, both answering when the body runs."""
     management_port, redis_port = free_port(), free_port()
-    broker = container("rabbitmq:4-management", {15672: management_port}).with_network_aliases("rabbitmq")
-    store = container("redis:8", {6379: redis_port}).with_network_aliases("redis")
+    broker = container(RABBITMQ_IMAGE, {15672: management_port}).with_network_aliases("rabbitmq")
+    store = container(REDIS_IMAGE, {6379: redis_port}).with_network_aliases("redis")
     with Network() as network, broker.with_network(network), store.with_network(network):
         found = Servers(network, Management([(LOOPBACK, management_port)]), f"redis://{LOOPBACK}:{redis_port}")
         wait_for(lambda: found.management.answers("health/checks/port-listener/5672"), START_TIMEOUT, "RabbitMQ")

@@ -26,6 +26,20 @@ BROKER_CONFIG = ROOT / "broker-config"
 START_TIMEOUT = 300
 """Seconds; a node takes about ten alone on a core."""
 
+STARTED = "Server startup complete"
+
+TEST_SETTINGS = """\
+# Tests that read queue depths wait for the statistics.
+collect_statistics_interval = 1000
+disk_free_limit.absolute = 50MB
+raft.wal_max_size_bytes = 16777216
+"""
+"""Lines that the tests add to broker-config/rabbitmq.conf."""
+
+ERLANG_OPTIONS = {
+    # No busy waiting, also in rabbitmqctl and the start-up helpers: on a busy machine it turns seconds into minutes.
+    "ERL_AFLAGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
+}
 
 HEALING = 40
 """Seconds in which a cluster is whole again by itself, if it ever is."""
@@ -263,13 +277,9 @@ management.tcp.ip = {LOOPBACK}
 management.tcp.port = {self.management_port}
 prometheus.tcp.ip = {LOOPBACK}
 prometheus.tcp.port = {self.prometheus_port}
-# Figures every second: tests that read queue depths wait for them.
-collect_statistics_interval = 1000
 # Small: three of these share a machine with the tests.
 vm_memory_high_watermark.relative = 0.1
-disk_free_limit.absolute = 50MB
-raft.wal_max_size_bytes = 16777216
-{settings}
+{TEST_SETTINGS}{settings}
 """)
         shutil.copy(BROKER_CONFIG / "enabled_plugins", self.folder)
 
@@ -279,8 +289,7 @@ raft.wal_max_size_bytes = 16777216
             "HOME": str(self.folder.parent),  # the Erlang cookie, one for the cluster
             "ERL_EPMD_PORT": str(epmd_port),
             "ERL_EPMD_ADDRESS": LOOPBACK,
-            # No busy waiting, also in rabbitmqctl and in the helpers of a start: on a busy machine it makes seconds into minutes.
-            "ERL_AFLAGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
+            **ERLANG_OPTIONS,
             "RABBITMQ_NODENAME": self.name,
             "RABBITMQ_DIST_PORT": str(distribution_port),
             "RABBITMQ_CONF_ENV_FILE": "/dev/null",
@@ -353,7 +362,7 @@ raft.wal_max_size_bytes = 16777216
         if not self._process.running:
             return True
         # Its ports listen a little earlier, but a virtual host made just then is never started on this node.
-        return self._process.said("Server startup complete") and listening(self.amqp_port)
+        return self._process.said(STARTED) and listening(self.amqp_port)
 
 
 @contextmanager

@@ -1,10 +1,13 @@
-"""A Redis server for the tests, on broker-config/redis.conf but without persistence: a killed one comes back empty."""
+"""Single Redis servers. They use broker-config/redis.conf without persistence, so a killed one comes back empty."""
 
+import fcntl
+import hashlib
+import os
 import shutil
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
-from itertools import count
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Protocol
 from urllib.parse import urlsplit
@@ -12,37 +15,53 @@ from urllib.parse import urlsplit
 import redis
 
 from tests.support import ROOT
-from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, wait_for
+from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, wait_for
 
-BROKER_CONFIG = ROOT / "broker-config"
+BASE_CONFIG = ROOT / "broker-config" / "redis.conf"
 
 START_TIMEOUT = 60
 """Seconds; it takes a fraction of one, in a container about two."""
 
+CLAIM_KEY = "meshq-tests:claim"
+"""Marks an external Redis as holding only test data, so that a run can clean up after one that crashed."""
+CLAIM_SECONDS = 3600
+
 
 class RedisDatabases:
-    """A Redis that gives each test a numbered database of its own. It must hold nothing but tests' data."""
+    """A Redis that gives each test a numbered database of its own. It must hold nothing but test data."""
 
     def __init__(self, url: str) -> None:
-        """`url` without a database: `redis://127.0.0.1:6379`."""
+        """`url` has no database number: `redis://127.0.0.1:6379`."""
         self.url = url.rstrip("/")
-        self._taken = count()
+        self._free: deque[str] | None = None
+
+    @property
+    def host(self) -> str:
+        return urlsplit(self.url).hostname or LOOPBACK
 
     @property
     def port(self) -> int:
         return urlsplit(self.url).port or 6379
 
     def new_database(self) -> str:
-        """The URL of an empty database: `redis://127.0.0.1:21001/3`. Those of 16 tests ago or more may be given again."""
-        with redis.Redis.from_url(self.url) as client:
-            databases = int(client.config_get("databases")["databases"])
-        url = f"{self.url}/{next(self._taken) % databases}"
-        self.empty(url)
+        """Reserve an empty database until `empty` is called, and return its URL: `redis://127.0.0.1:21001/3`."""
+        if self._free is None:
+            with redis.Redis.from_url(self.url) as client:
+                databases = int(client.config_get("databases")["databases"])
+            self._free = deque(f"{self.url}/{number}" for number in range(1, databases))  # 0 holds CLAIM_KEY
+        if not self._free:
+            raise NoServer("all Redis databases are reserved: a test did not return its database with `empty`")
+        url = self._free.popleft()
+        with redis.Redis.from_url(url) as client:
+            client.flushdb()
         return url
 
     def empty(self, url: str) -> None:
+        """Flush a database and make it available again."""
         with redis.Redis.from_url(url) as client:
             client.flushdb()
+        if self._free is not None and url not in self._free:
+            self._free.append(url)
 
     def answers(self) -> bool:
         try:
@@ -50,6 +69,32 @@ class RedisDatabases:
                 return bool(client.ping())
         except redis.RedisError:
             return False
+
+
+@contextmanager
+def external_redis(url: str) -> Iterator[RedisDatabases]:
+    """Wait for exclusive use of a running Redis, and remove the tests' keys and users afterwards.
+
+    Separate databases are not enough for parallel workers, because users, functions and statistics are server-wide.
+
+    Raises:
+        NoServer: The server holds keys that the tests did not write.
+    """
+    server = RedisDatabases(urlsplit(url)._replace(path="").geturl())
+    address = f"{server.host}:{server.port}"
+    name = f"meshq-redis-{os.getuid()}-{hashlib.sha256(address.encode()).hexdigest()[:16]}.lock"
+    with Path(tempfile.gettempdir(), name).open("w") as lock, redis.Redis.from_url(server.url) as client:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if client.info("keyspace") and not client.exists(CLAIM_KEY):
+            raise NoServer(f"the Redis at {address} holds data, and the tests would delete it: use an empty server")
+        users = set(client.acl_users())
+        client.set(CLAIM_KEY, "", ex=CLAIM_SECONDS)
+        try:
+            yield server
+        finally:
+            if created := set(client.acl_users()) - users:
+                client.acl_deluser(*created)
+            client.flushall()
 
 
 class Process(Protocol):
@@ -63,12 +108,25 @@ class Process(Protocol):
     def tail(self) -> str: ...
 
 
-class RedisServer(RedisDatabases):
-    """A Redis of our own, so tests may break it."""
+class RedisHost(Protocol):
+    """Runs Redis servers that reach each other, and that the tests reach, on the loopback address."""
 
-    def __init__(self, port: int, process: Process) -> None:
+    def process(self, port: int, config: str, files: Mapping[str, bytes], arguments: Sequence[str] = ()) -> Process:
+        """Prepare a server without starting it. It runs in a directory of its own, which contains `files`."""
+
+
+def configuration(options: Mapping[str, str], *, sentinel: bool = False) -> str:
+    """Return the text of a redis.conf: the project's own, unless it is for a Sentinel, followed by `options`."""
+    base = "" if sentinel else BASE_CONFIG.read_text()
+    return base + "".join(f"{name} {value}\n" for name, value in options.items())
+
+
+class RedisServer(RedisDatabases):
+    """A Redis that the tests started, so they may break it."""
+
+    def __init__(self, host: RedisHost, port: int) -> None:
         super().__init__(f"redis://{LOOPBACK}:{port}")
-        self._process = process
+        self._process = host.process(port, configuration({"databases": "256", "appendonly": "no"}), {})
 
     def start(self) -> None:
         """Returns when it answers. Does nothing while it runs."""
@@ -98,18 +156,31 @@ def installed() -> str | None:
     return shutil.which("redis-server") or shutil.which("valkey-server")
 
 
+class InstalledRedis(ExitStack):
+    """A RedisHost that runs an installed program. Leaving the context kills its servers and deletes their data."""
+
+    def __init__(self, program: str) -> None:
+        super().__init__()
+        self._program = program
+
+    def process(self, port: int, config: str, files: Mapping[str, bytes], arguments: Sequence[str] = ()) -> Process:
+        folder = Path(
+            self.enter_context(tempfile.TemporaryDirectory(prefix="meshq-redis-", ignore_cleanup_errors=True))
+        )
+        for name, content in files.items():
+            (folder / name).write_bytes(content)
+        (folder / "redis.conf").write_text(f"bind {LOOPBACK}\nport {port}\n{config}")
+        process = ServerProcess(
+            [self._program, str(folder / "redis.conf"), *arguments], folder / "output", None, folder
+        )
+        self.callback(process.kill)
+        return process
+
+
 @contextmanager
 def local_redis(program: str) -> Iterator[RedisServer]:
-    """A running server, gone after the body."""
-    folder = Path(tempfile.mkdtemp(prefix="meshq-redis-"))
-    port = free_port()
-    settings = {"bind": LOOPBACK, "port": str(port), "dir": str(folder), "databases": "256", "appendonly": "no"}
-    options = [word for name, value in settings.items() for word in (f"--{name}", value)]
-    process = ServerProcess([program, str(BROKER_CONFIG / "redis.conf"), *options], folder / "output")
-    server = RedisServer(port, process)
-    try:
+    """Run one server from an installed program."""
+    with InstalledRedis(program) as host:
+        server = RedisServer(host, free_port())
         server.start()
         yield server
-    finally:
-        server.kill()
-        shutil.rmtree(folder, ignore_errors=True)

@@ -1,20 +1,19 @@
-"""Several Redis servers that work together: a cluster of three masters, and a master and a replica with three Sentinels. And one that
-speaks only TLS. From the Debian binaries; nothing is kept but what a test needs kept."""
+"""Special Redis deployments: a cluster, a replicated pair with Sentinels, a persistent server and a TLS server."""
 
-import os
-import shutil
-import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import redis
+import trustme
 from redis.crc import key_slot
 
-from tests.support.servers.processes import LOOPBACK, NoServer, ServerProcess, free_port, listening, wait_for
-from tests.support.servers.redis import BROKER_CONFIG, START_TIMEOUT, installed
+from tests.support.servers.find import redis_host
+from tests.support.servers.processes import LOOPBACK, free_port, wait_for
+from tests.support.servers.redis import START_TIMEOUT, RedisHost, configuration
 
 MASTER = "mesh"
 PASSWORD = "of-redis"
@@ -25,20 +24,11 @@ SLOTS = 16384
 class Node:
     """One server on loopback."""
 
-    def __init__(self, folder: Path, port: int, options: dict[str, str], *, sentinel: bool = False) -> None:
+    def __init__(self, host: RedisHost, port: int, options: dict[str, str], *, sentinel: bool = False) -> None:
         self.port = port
         self._password = options.get("requirepass")
-        folder.mkdir(parents=True)
-        config = folder / "redis.conf"
-        settings = {"bind": LOOPBACK, "port": str(port), "dir": str(folder), **options}
-        base = "" if sentinel else f"include {BROKER_CONFIG / 'redis.conf'}\n"
-        # A file of its own: replicas and Sentinels write what they learn into it.
-        config.write_text(base + "".join(f"{name} {value}\n" for name, value in settings.items()))
-        program = installed()
-        if program is None:
-            raise NoServer("the tests need redis-server: install it (on Debian: apt-get install redis-server)")
-        command = [program, str(config), *(["--sentinel"] if sentinel else [])]
-        self.process = ServerProcess(command, folder / "output")
+        config = configuration(options, sentinel=sentinel)
+        self.process = host.process(port, config, {}, ["--sentinel"] if sentinel else [])
 
     @property
     def url(self) -> str:
@@ -65,12 +55,13 @@ class Node:
 
 
 @contextmanager
-def _folder(name: str) -> Iterator[Path]:
-    folder = Path(tempfile.mkdtemp(prefix=f"meshq-{name}-", dir=os.environ.get("TMPDIR", "/tmp")))
-    try:
-        yield folder
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+def persistent_redis() -> Iterator[Node]:
+    """Run a Redis that keeps its data when it is killed."""
+    port = free_port()
+    with redis_host([port]) as host:
+        node = Node(host, port, {"appendonly": "yes", "appendfsync": "always"})
+        node.start()
+        yield node
 
 
 # --- a cluster ----------------------------------------------------------------------------------------------------------------
@@ -120,35 +111,21 @@ class RedisCluster:
 
 @contextmanager
 def redis_cluster() -> Iterator[RedisCluster]:
-    with _folder("redis-cluster") as folder:
-        nodes = []
-        for n in range(3):
-            port = free_port()
-            options = {
-                "cluster-enabled": "yes",
-                "cluster-port": str(free_port()),
-                "cluster-node-timeout": "2000",
-                "appendonly": "no",
-            }
-            nodes.append(Node(folder / str(n), port, options))
-        try:
-            for node in nodes:
-                node.start()
-            for n, node in enumerate(nodes):
-                with node.client() as client:
-                    client.execute_command("CLUSTER", "ADDSLOTSRANGE", SLOTS * n // 3, SLOTS * (n + 1) // 3 - 1)
-                    client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", n + 1)
-            with nodes[0].client() as client:
-                for node in nodes[1:]:
-                    with node.client() as other:
-                        bus = int(other.config_get("cluster-port")["cluster-port"])
-                    client.execute_command("CLUSTER", "MEET", LOOPBACK, node.port, bus)
-            cluster = RedisCluster(nodes)
-            cluster.wait_whole()
-            yield cluster
-        finally:
-            for node in nodes:
-                node.kill()
+    bus_ports = {free_port(): free_port() for _ in range(3)}
+    options = {"cluster-enabled": "yes", "cluster-node-timeout": "2000", "appendonly": "no"}
+    with redis_host(list(bus_ports)) as host:
+        nodes = [Node(host, port, options | {"cluster-port": str(bus)}) for port, bus in bus_ports.items()]
+        for n, node in enumerate(nodes):
+            node.start()
+            with node.client() as client:
+                client.execute_command("CLUSTER", "ADDSLOTSRANGE", SLOTS * n // 3, SLOTS * (n + 1) // 3 - 1)
+                client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", n + 1)
+        with nodes[0].client() as client:
+            for node in nodes[1:]:
+                client.execute_command("CLUSTER", "MEET", LOOPBACK, node.port, bus_ports[node.port])
+        cluster = RedisCluster(nodes)
+        cluster.wait_whole()
+        yield cluster
 
 
 def _is_whole(node: Node) -> bool:
@@ -163,7 +140,9 @@ def _is_whole(node: Node) -> bool:
 class Sentinel:
     """A master and a replica, with passwords, and three Sentinels, with one of their own."""
 
-    def __init__(self, servers: list[Node], sentinels: list[Node]) -> None:
+    def __init__(self, servers: list[Node], sentinels: list[Node], host: RedisHost, spare_port: int) -> None:
+        self._host = host
+        self._spare_port = spare_port
         self.servers = servers
         self.sentinels = sentinels
         hosts = ",".join(f"{LOOPBACK}:{node.port}" for node in sentinels)
@@ -183,6 +162,10 @@ class Sentinel:
     def empty(self) -> None:
         with self.master.client() as client:
             client.flushall()
+
+    def extra_sentinel(self, options: dict[str, str]) -> Node:
+        """Prepare one more Sentinel that can reach these servers. Only one can run at a time."""
+        return Node(self._host, self._spare_port, options, sentinel=True)
 
     def wait_replicated(self) -> None:
         """Until the replica has all that the master has."""
@@ -233,12 +216,13 @@ class Sentinel:
 
 @contextmanager
 def redis_sentinel() -> Iterator[Sentinel]:
-    with _folder("redis-sentinel") as folder:
+    ports = [free_port() for _ in range(6)]
+    with redis_host(ports) as host:
         kept = {"requirepass": PASSWORD, "masterauth": PASSWORD, "appendonly": "yes", "appendfsync": "no"}
         quick = {"repl-diskless-sync-delay": "0", "repl-timeout": "5"}
-        master = Node(folder / "one", free_port(), kept | quick)
+        master = Node(host, ports[0], kept | quick)
         follows = {"replicaof": f"{LOOPBACK} {master.port}"}
-        replica = Node(folder / "two", free_port(), kept | quick | follows)
+        replica = Node(host, ports[1], kept | quick | follows)
         watch = {
             "requirepass": SENTINEL_PASSWORD,
             "sentinel monitor": f"{MASTER} {LOOPBACK} {master.port} 2",
@@ -247,81 +231,56 @@ def redis_sentinel() -> Iterator[Sentinel]:
             "sentinel down-after-milliseconds": f"{MASTER} 1000",
             "sentinel failover-timeout": f"{MASTER} 5000",
         }
-        sentinels = [Node(folder / f"sentinel-{n}", free_port(), watch, sentinel=True) for n in range(3)]
-        found = Sentinel([master, replica], sentinels)
-        try:
-            master.start()
-            found.restore()
-            yield found
-        finally:
-            for node in (*sentinels, replica, master):
-                node.kill()
+        sentinels = [Node(host, port, watch, sentinel=True) for port in ports[2:5]]
+        found = Sentinel([master, replica], sentinels, host, ports[5])
+        found.restore()
+        yield found
 
 
 # --- TLS ----------------------------------------------------------------------------------------------------------------------
 
 
 class TlsRedis:
-    """A Redis that takes only clients with a certificate. `certify` makes another authority and certificates in place of these."""
+    """A Redis that requires a client certificate. All certificates expire after one day."""
 
-    def __init__(self, folder: Path, port: int, process: ServerProcess, certify: Callable[[], None]) -> None:
+    def __init__(self, host: RedisHost, port: int, folder: Path) -> None:
         self.url = f"rediss://{LOOPBACK}:{port}"
         self.ca, self.cert, self.key = (folder / name for name in ("ca.crt", "client.crt", "client.key"))
-        self._process = process
-        self._certify = certify
+        self._host = host
+        self._port = port
+        self._start()
 
     def renew_certificates(self) -> None:
-        """All of them, those of the server too, which begins anew."""
+        """Replace the authority and all certificates, and restart the server without its data."""
         self._process.kill()
-        self._certify()
-        self.start()
+        self._start()
 
-    def start(self) -> None:
+    def _start(self) -> None:
+        authority = trustme.CA()
+        expiry = datetime.now(UTC) + timedelta(days=1)
+        server, client = (authority.issue_cert(name, not_after=expiry) for name in (LOOPBACK, "client"))
+        authority.cert_pem.write_to_path(self.ca)
+        client.cert_chain_pems[0].write_to_path(self.cert)
+        client.private_key_pem.write_to_path(self.key)
+        files = {
+            "tls-cert-file": server.cert_chain_pems[0].bytes(),
+            "tls-key-file": server.private_key_pem.bytes(),
+            "tls-ca-cert-file": authority.cert_pem.bytes(),
+        }
+        options = {"port": "0", "tls-port": str(self._port), "appendonly": "no"} | {name: name for name in files}
+        self._process = self._host.process(self._port, configuration(options), files)
         self._process.start()
-        port = int(self.url.rpartition(":")[2])
-        wait_for(lambda: listening(port), START_TIMEOUT, "Redis over TLS", poll=0.02)
+        wait_for(self._answers, START_TIMEOUT, "Redis over TLS", poll=0.02)
+
+    def _answers(self) -> bool:
+        files = {"ssl_ca_certs": str(self.ca), "ssl_certfile": str(self.cert), "ssl_keyfile": str(self.key)}
+        with suppress(redis.RedisError), redis.Redis.from_url(self.url, socket_timeout=5, **files) as client:
+            return bool(client.ping())
+        return False
 
 
 @contextmanager
 def tls_redis() -> Iterator[TlsRedis]:
-    program = installed()
-    if program is None or shutil.which("openssl") is None:
-        raise NoServer(
-            "the tests need redis-server and openssl: install them (on Debian: apt-get install redis-server openssl)"
-        )
-    with _folder("redis-tls") as folder:
-        port = free_port()
-        settings = {
-            "bind": LOOPBACK,
-            "port": "0",
-            "tls-port": str(port),
-            "tls-cert-file": str(folder / "server.crt"),
-            "tls-key-file": str(folder / "server.key"),
-            "tls-ca-cert-file": str(folder / "ca.crt"),
-            "dir": str(folder),
-            "appendonly": "no",
-        }
-        options = [word for name, value in settings.items() for word in (f"--{name}", value)]
-        process = ServerProcess([program, str(BROKER_CONFIG / "redis.conf"), *options], folder / "output")
-        _certificates(folder)
-        server = TlsRedis(folder, port, process, lambda: _certificates(folder))
-        try:
-            server.start()
-            yield server
-        finally:
-            process.kill()
-
-
-def _certificates(folder: Path) -> None:
-    """An authority, and by it a certificate for 127.0.0.1 and one for a client."""
-
-    def openssl(*words: str) -> None:
-        subprocess.run(["openssl", *words], cwd=folder, check=True, capture_output=True)
-
-    key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
-    openssl("req", "-x509", *key, "-keyout", "ca.key", "-out", "ca.crt", "-days", "1", "-subj", "/CN=tests")
-    for name, extension in (("server", f"subjectAltName=IP:{LOOPBACK}"), ("client", "extendedKeyUsage=clientAuth")):
-        (folder / "extension").write_text(extension)
-        openssl("req", *key, "-keyout", f"{name}.key", "-out", f"{name}.csr", "-subj", f"/CN={name}")
-        issue = ("-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "1", "-extfile", "extension")
-        openssl("x509", "-req", "-in", f"{name}.csr", *issue, "-out", f"{name}.crt")
+    port = free_port()
+    with tempfile.TemporaryDirectory(prefix="meshq-redis-tls-") as folder, redis_host([port]) as host:
+        yield TlsRedis(host, port, Path(folder))
