@@ -36,7 +36,8 @@ def with_crash(service: str, folder: Path) -> None:
     (folder / file).write_text(text.replace(line, "\n".join(both)))
 
 
-@pytest.mark.parametrize("service", [pytest.param("storefront", marks=pytest.mark.long), "billing"])
+@pytest.mark.long  # it depends on timing: a POST that the app has when it crashes fails, as documented
+@pytest.mark.parametrize("service", ["storefront", "billing"])
 def test_everybody_elses_calls_succeed(service: str, tmp_path: Path) -> None:
     """`storefront` has one replica, `billing` two."""
     with running_example("shop", tmp_path / "examples", change=lambda folder: with_crash(service, folder)) as shop:

@@ -22,6 +22,7 @@ DURABLE = {"Prefer": "respond-async"}
 
 
 @pytest.mark.needs_linux
+@pytest.mark.long  # it moves a gigabyte; the harness tests check each limit of MESHQ_MAX_MEMORY
 def test_large_bodies_in_all_ways_at_once(broker_url: str, redis_url: str, tmp_path: Path) -> None:
     with mesh(broker_url, redis_url, tmp_path / "mesh") as found:
         pod = found.pod("orders", subscribe="settled:payments.settled@1=/on/settled", retry="2:1s")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from meshq.core.policy_parsing import parse_policy
-from tests.fault.test_signals_faults import fronted
+from tests.fault.management_proxy import fronted
 from tests.support.fakes.http_node import Told
 from tests.support.fakes.kube_api import KubeApi, serving
 from tests.support.operations import EVENTS_A_DAY, SEED, drawn

@@ -12,7 +12,7 @@ from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
 
 @pytest.fixture
@@ -24,7 +24,6 @@ def deployment(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Depl
 # --- sidecars -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_the_receiving_sidecars_killed_again_and_again(deployment: Deployment) -> None:
     """Before and after the app has answered, before and after the acknowledgement: wherever it happens to be."""
     with deployment.load() as history:
@@ -37,7 +36,6 @@ def test_the_receiving_sidecars_killed_again_and_again(deployment: Deployment) -
     deployment.judge(history, duplicates=True)
 
 
-@pytest.mark.long  # test_killed_mid_call.py kills it once, test_crash_points.py everywhere
 def test_the_sending_sidecar_killed_again_and_again(deployment: Deployment) -> None:
     """Before and after the confirm: a message whose sender got no answer may have been sent, one that was accepted is."""
     with deployment.load() as history:
@@ -49,7 +47,6 @@ def test_the_sending_sidecar_killed_again_and_again(deployment: Deployment) -> N
     assert report.attempted > report.acknowledged
 
 
-@pytest.mark.long
 def test_sidecars_told_to_stop_under_load(deployment: Deployment) -> None:
     """SIGTERM loses nothing, gives nothing twice, burns no attempt, buries nothing, and ends in time."""
     with deployment.load() as history:
@@ -66,7 +63,6 @@ def test_sidecars_told_to_stop_under_load(deployment: Deployment) -> None:
 # --- apps -----------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long  # test_killed_mid_call.py kills them once
 def test_apps_killed(deployment: Deployment) -> None:
     with deployment.load() as history:
         for _ in range(2):
@@ -78,9 +74,7 @@ def test_apps_killed(deployment: Deployment) -> None:
     deployment.judge(history, duplicates=True)
 
 
-@pytest.mark.parametrize(
-    "mode", ["503", *(pytest.param(mode, marks=pytest.mark.long) for mode in ("garbage", "slow", "half", "500"))]
-)
+@pytest.mark.parametrize("mode", ["503", "garbage", "slow", "half", "500"])
 def test_apps_that_do_not_answer_well(deployment: Deployment, mode: str) -> None:
     """What they fail is tried again, in the broker; the circuit opens where the app itself is unwell."""
     with deployment.load() as history:
@@ -93,7 +87,6 @@ def test_apps_that_do_not_answer_well(deployment: Deployment, mode: str) -> None
     deployment.judge(history, duplicates=True)
 
 
-@pytest.mark.long
 def test_pods_lost_with_their_nodes(deployment: Deployment) -> None:
     """App and sidecar at once, until there is a pod in their place."""
     with deployment.load() as history:
@@ -110,7 +103,6 @@ def test_pods_lost_with_their_nodes(deployment: Deployment) -> None:
 # --- what they stand on ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_redis_killed_for_some_seconds(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> None:
     """Nothing waits for it; it comes back empty, and results that came meanwhile are there."""
     with deploy(broker_url, fault_redis.url, tmp_path / "mesh") as deployment:
@@ -125,7 +117,6 @@ def test_redis_killed_for_some_seconds(broker_url: str, fault_redis: RedisServer
         deployment.judge(history, duplicates=False)
 
 
-@pytest.mark.long
 def test_the_clocks_of_pods_stepped_by_an_hour(broker_url: str, redis_url: str, tmp_path: Path) -> None:
     """Forwards in one, backwards in the other, and back."""
     clocks = [SteppedClock(tmp_path / name) for name in ("orders.clock", "shop.clock")]
@@ -149,7 +140,6 @@ def test_the_clocks_of_pods_stepped_by_an_hour(broker_url: str, redis_url: str, 
 # --- the spool ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_what_the_spool_took_while_the_broker_was_away_arrives_in_order(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
 ) -> None:

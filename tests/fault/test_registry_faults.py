@@ -19,13 +19,13 @@ API = {"Meshq-Api": "1"}
 
 
 @pytest.fixture
-def world(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[ProcessMesh]:
+def processes(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> Iterator[ProcessMesh]:
     with mesh(broker_url, fault_redis.url, tmp_path / "mesh") as found:
         yield found
 
 
-def orders_and_shop(world: ProcessMesh) -> tuple[Pod, Sidecar]:
-    orders, shop = world.pod("orders"), world.sidecar("shop")
+def orders_and_shop(processes: ProcessMesh) -> tuple[Pod, Sidecar]:
+    orders, shop = processes.pod("orders"), processes.sidecar("shop")
     orders.sidecar.wait_ready()
     shop.wait_ready()
     shop.wait(lambda: state(shop) == "ready", "orders in the picture")
@@ -47,29 +47,49 @@ def self_of(sidecar: Sidecar) -> dict[str, Any]:
     return found
 
 
-def test_calls_and_lookups_go_on_without_redis(world: ProcessMesh, fault_redis: RedisServer) -> None:
-    orders, shop = orders_and_shop(world)
+def test_sidecars_work_through_a_redis_outage_and_register_again(
+    processes: ProcessMesh, fault_redis: RedisServer
+) -> None:
+    orders, shop = orders_and_shop(processes)
     fault_redis.kill()
-    for sidecar in (orders.sidecar, shop):
-        sidecar.wait(lambda sidecar=sidecar: stale(sidecar), "the registry missed")
-    for number in range(50):
-        assert shop.call("orders", f"/{number}").status == 200
-        assert state(shop) == "ready"
-    assert shop.ready, "a registry that is away makes nobody unready"
-    paused = ask(orders.sidecar.port, "/v1/self/pause", "POST", API, b'{"reason": "alone"}')
-    assert json.loads(paused.body)["state"] == "paused"
-    fault_redis.start()
-    # It comes back empty: each says again what it is, and nobody was refused meanwhile.
-    shop.wait(lambda: state(shop) == "paused", "the pause in the new registry")
-    shop.wait(lambda: not stale(shop), "a fresh picture")
-    assert shop.instances("orders")[0]["pause"]["reason"] == "alone"
-    assert ask(orders.sidecar.port, "/v1/self/resume", "POST", API).status == 200
-    assert shop.call("orders", "/after").status == 200
+    shop.wait(lambda: stale(shop), "a stale snapshot")
+    assert (shop.ready, state(shop), shop.call("orders").status) == (True, "ready", 200)
+    accepted = shop.call("orders", "/status/201", "POST", {"Prefer": "respond-async"})
+    assert accepted.status == 202
+    assert ask(shop.port, "/v1/requests/unknown").code == "unavailable"
+
+    # A sidecar that starts now has only the snapshot cache on disk.
+    shop.stop()
+    shop.start().wait_ready()
+    snapshot = self_of(shop)["picture"]
+    assert (snapshot["fromDisk"], snapshot["stale"], shop.call("orders").status) == (True, True, 200)
+
+    ask(orders.sidecar.port, "/v1/self/pause", "POST", API, b'{"reason": "during the outage"}')
+    fault_redis.start()  # empty
+    shop.wait(lambda: state(shop) == "paused", "the new registration")
+    assert shop.instances("orders")[0]["pause"]["reason"] == "during the outage"
+    shop.wait(lambda: ask(shop.port, accepted.headers["Location"]).status == 201, "the result, which waited for Redis")
+
+
+def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: ProcessMesh, fault_redis: RedisServer) -> None:
+    shop = processes.sidecar("shop").wait_ready()
+    shop.wait_for_instances("shop", 1)
+    shop.stop()
+    fault_redis.kill()
+    for file in (processes.folder / "cache" / "meshq").iterdir():
+        file.chmod(0o666)
+
+    shop.start()
+    shop.wait(lambda: "is not used" in shop.output and shop.checks(), "the rejection of the file")
+    answer = ask(shop.port, "/v1/services")
+    assert (answer.status, answer.code, shop.ready) == (503, "unavailable", False)
 
 
 @pytest.mark.long
-def test_five_minutes_without_redis_fail_no_call_and_no_lookup(world: ProcessMesh, fault_redis: RedisServer) -> None:
-    orders, shop = orders_and_shop(world)
+def test_five_minutes_without_redis_fail_no_call_and_no_lookup(
+    processes: ProcessMesh, fault_redis: RedisServer
+) -> None:
+    orders, shop = orders_and_shop(processes)
     fault_redis.kill()
     until, answered = time.monotonic() + 300, 0
     while time.monotonic() < until:
@@ -86,8 +106,8 @@ def test_five_minutes_without_redis_fail_no_call_and_no_lookup(world: ProcessMes
 
 
 @pytest.mark.long
-def test_a_redis_that_is_there_and_silent_is_away(world: ProcessMesh, fault_redis: RedisServer) -> None:
-    orders, shop = orders_and_shop(world)
+def test_a_redis_that_is_there_and_silent_is_away(processes: ProcessMesh, fault_redis: RedisServer) -> None:
+    orders, shop = orders_and_shop(processes)
     fault_redis.pause()
     try:
         shop.wait(lambda: stale(shop), "the registry missed")
@@ -102,37 +122,6 @@ def test_a_redis_that_is_there_and_silent_is_away(world: ProcessMesh, fault_redi
     shop.wait(lambda: state(shop) == "ready", "orders ready in the picture")
 
 
-def test_a_sidecar_that_starts_without_redis_serves_the_picture_from_its_disk(
-    world: ProcessMesh, fault_redis: RedisServer
-) -> None:
-    _, shop = orders_and_shop(world)
-    shop.stop()
-    fault_redis.kill()
-    shop.start().wait_ready()
-    assert (state(shop), stale(shop)) == ("ready", True)
-    picture = self_of(shop)["picture"]
-    assert (picture["fromDisk"], picture["stale"]) == (True, True)
-    assert shop.call("orders").status == 200, "by its last known version"
-    fault_redis.start()
-    shop.wait(lambda: not stale(shop), "a fresh picture")
-    shop.wait(lambda: state(shop) == "ready", "orders in it")
-    assert self_of(shop)["picture"]["fromDisk"] is False
-
-
-def test_what_others_could_have_written_is_not_served(world: ProcessMesh, fault_redis: RedisServer) -> None:
-    orders, shop = orders_and_shop(world)
-    for sidecar in (orders.sidecar, shop):  # both write that file
-        sidecar.stop()
-    fault_redis.kill()
-    for file in (world.folder / "cache" / "meshq").iterdir():
-        file.chmod(0o666)
-    shop.start()
-    shop.wait(lambda: "is not used" in shop.output, "the file refused")
-    answer = ask(shop.port, "/v1/services")
-    assert (answer.status, answer.code) == (503, "unavailable")
-    assert not shop.ready
-
-
 @pytest.mark.parametrize("hours", [1, -1])
 @pytest.mark.long
 def test_a_clock_that_is_wrong_by_an_hour_changes_nothing(
@@ -142,9 +131,9 @@ def test_a_clock_that_is_wrong_by_an_hour_changes_nothing(
     clocks = [SteppedClock(tmp_path / f"clock-{number}") for number in range(2)]
     for clock, sign in zip(clocks, (1, -1), strict=True):
         clock.step(sign * hours * 3600)
-    with mesh(broker_url, redis_url, tmp_path / "mesh") as world:
-        orders = world.pod("orders", clocks[0].environment)
-        shop = world.sidecar("shop", clocks[1].environment)
+    with mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
+        orders = processes.pod("orders", clocks[0].environment)
+        shop = processes.sidecar("shop", clocks[1].environment)
         orders.sidecar.wait_ready()
         shop.wait_ready()
         shop.wait(lambda: state(shop) == "ready", "orders in the picture")

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 
 from meshq import Context, Mesh, Problem, Service, SyncMesh
 from tests.contract.sdk.sidecars import WAYS
+from tests.support.harness import Harness
 from tests.support.processes import pods
 from tests.support.servers.processes import free_port
 
@@ -32,37 +32,31 @@ def sidecar(way: str, tmp_path: Path) -> Iterator[Callable[[], pods.Sidecar]]:
         yield lambda: mesh.sidecar("orders", **more)
 
 
-def test_there_is_none(way: str) -> None:
+async def test_calls_fail_together_when_no_sidecar_answers(harness: Harness, way: str) -> None:
     url = f"http://127.0.0.1:{free_port()}"
 
-    async def scene() -> None:
-        async with Mesh(url, link=way == "link", health_timeout=0.3) as mesh:
-            begun = time.monotonic()
-            # All at once, not one after the other.
-            problems = await asyncio.gather(*(mesh.call("orders", "/") for _ in range(50)), return_exceptions=True)
-            assert time.monotonic() - begun < 15
-            for problem in problems:
-                assert isinstance(problem, Problem)
-                assert (problem.code, problem.status, problem.by_mesh, problem.retryable) == (
-                    "unavailable",
-                    503,
-                    True,
-                    True,
-                )
-                assert problem.detail.startswith(f"no sidecar answers at {url} after 0.3 s (")
-                assert problem.detail.endswith("start it, or set MESHQ_URL to where it listens")
-            with pytest.raises(Problem, match="no sidecar answers"):
-                await mesh.ready()
-
-    asyncio.run(scene())
+    async with Mesh(url, link=way == "link", health_timeout=0.3) as mesh:
+        began = harness.now
+        problems = await asyncio.gather(*(mesh.call("orders", "/") for _ in range(50)), return_exceptions=True)
+        assert harness.now - began < 1, "the calls wait together, not one after the other"
+        for problem in problems:
+            assert isinstance(problem, Problem)
+            assert (problem.code, problem.status, problem.by_mesh, problem.retryable) == (
+                "unavailable",
+                503,
+                True,
+                True,
+            )
+            assert problem.detail.startswith(f"no sidecar answers at {url} after 0.3 s (")
+            assert problem.detail.endswith("start it, or set MESHQ_URL to where it listens")
+        with pytest.raises(Problem, match="no sidecar answers"):
+            await mesh.ready()
 
 
 def test_a_call_waits_no_longer_than_it_says(way: str) -> None:
-    with SyncMesh(f"http://127.0.0.1:{free_port()}", link=way == "link") as mesh:  # 60 s
-        begun = time.monotonic()
-        with pytest.raises(Problem, match="no sidecar answers"):
-            mesh.call("orders", "/", timeout=0.3)
-        assert time.monotonic() - begun < 15
+    mesh = SyncMesh(f"http://127.0.0.1:{free_port()}", link=way == "link", health_timeout=3600)
+    with mesh, pytest.raises(Problem, match="no sidecar answers"):
+        mesh.call("orders", "/", timeout=0.3)
 
 
 def test_how_long_it_waits_the_environment_says(way: str, monkeypatch: pytest.MonkeyPatch) -> None:

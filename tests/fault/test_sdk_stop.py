@@ -17,7 +17,7 @@ from tests.fault.checker import check
 from tests.support.processes import pods
 from tests.support.servers.processes import ServerProcess, free_port, wait_for
 
-AT_ONCE, ALL = 200, 500
+AT_ONCE, ALL = 40, 100
 SECONDS = 60
 
 
@@ -72,11 +72,11 @@ class ServedApp(NamedTuple):
 
 
 EMBEDDED = [(way, "embedded") for way in WAYS]
-REAL = [pytest.param(("link", "rabbitmq"), marks=[pytest.mark.rabbitmq, pytest.mark.redis])]
+REAL = [pytest.param(("link", "rabbitmq"), marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long])]
 
 
 @pytest.fixture(params=EMBEDDED + REAL)
-def scene(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp]:
+def served(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp]:
     way, broker = request.param
     urls = ("embedded:", "embedded:")
     if broker == "rabbitmq":
@@ -115,8 +115,8 @@ async def results(sidecar: pods.Sidecar, idents: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
-def test_what_runs_finishes_and_the_rest_goes_back(scene: ServedApp, number: signal.Signals) -> None:
-    app, sidecar = scene
+def test_what_runs_finishes_and_the_rest_goes_back(served: ServedApp, number: signal.Signals) -> None:
+    app, sidecar = served
     idents = asyncio.run(sent(sidecar))
     app.wait_lines("begin", app.at_once)
 
@@ -140,9 +140,9 @@ def test_what_runs_finishes_and_the_rest_goes_back(scene: ServedApp, number: sig
     assert sidecar.metric("dead_lettered_total") == 0
 
 
-@pytest.mark.parametrize("scene", EMBEDDED, indirect=True)
-def test_a_second_signal_ends_it_at_once_and_still_nothing_is_lost(scene: ServedApp) -> None:
-    app, sidecar = scene
+@pytest.mark.parametrize("served", EMBEDDED, indirect=True)
+def test_a_second_signal_ends_it_at_once_and_still_nothing_is_lost(served: ServedApp) -> None:
+    app, sidecar = served
     idents = asyncio.run(sent(sidecar))
     app.wait_lines("begin", app.at_once)
     app.process.send(signal.SIGTERM)

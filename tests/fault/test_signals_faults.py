@@ -11,11 +11,11 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.support.fakes.http_node import Asked, Told, telling
+from tests.fault.management_proxy import fronted
+from tests.support.fakes.http_node import Told
 from tests.support.processes.pods import PATIENCE, ProcessMesh, mesh
-from tests.support.processes.signals import AT_ONCE, Keda, Signals, Stubs, signals, stubs
-from tests.support.servers.management import Management
-from tests.support.servers.processes import LOOPBACK, wait_for
+from tests.support.processes.signals import Keda, Signals, Stubs, signals, stubs
+from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
@@ -26,44 +26,6 @@ NOTICED = 15.0
 """Seconds after which a source that says nothing shows at the latest."""
 TAKEN_OVER = 20.0
 """Seconds after which another replica acts at the latest."""
-
-
-class Front:
-    """The management API, as the test lets it through."""
-
-    def __init__(self, management: Management) -> None:
-        self._management = management
-        self.told: Told | None = None
-        """Instead of what the broker says."""
-        self.bare = False
-        """Without any statistics, as the broker answers when it has lost them."""
-        self.asked = 0
-
-    def well(self) -> None:
-        self.told, self.bare = None, False
-
-    def answer(self, asked: Asked) -> Told:
-        self.asked += 1
-        if self.told is not None:
-            return self.told
-        path = f"{asked.path.removeprefix('/api/')}?columns={asked.query['columns'][0]}"
-        said: Any = self._management.request("GET", path)
-        if self.bare and isinstance(said, list):
-            said = [{"name": queue["name"], "state": "running"} for queue in said]
-        return Told(json.dumps(said).encode())
-
-    def wait_asked(self) -> None:
-        """For the next question."""
-        before = self.asked
-        wait_for(lambda: self.asked > before, PATIENCE, "a question", poll=0.01)
-
-
-@contextmanager
-def fronted(rabbitmq: Cluster) -> Iterator[tuple[Front, str]]:
-    """And its URL."""
-    front = Front(rabbitmq.management)
-    with telling(front.answer) as (port, _):
-        yield front, f"http://{LOOPBACK}:{port}"
 
 
 @pytest.fixture(scope="module")
@@ -133,6 +95,15 @@ def test_missing_statistics_are_never_0_keda_7180(
         assert told == [{REPLICAS}] * len(ways)
 
 
+WITHOUT_TIMEOUT = """
+from meshq.__main__ import main
+from meshq.adapters.amqp import management
+management.TIMEOUT = 3600
+main()
+"""
+"""A shutdown that waits for a request to the management API never ends in this program."""
+
+
 @pytest.mark.parametrize("silent", [Told(silent=True), Told(b"[", missing=1000, dripping=True)])
 def test_it_ends_at_once_while_the_broker_is_asked(
     silent: Told, rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
@@ -141,10 +112,9 @@ def test_it_ends_at_once_while_the_broker_is_asked(
         front, management_url = stack.enter_context(fronted(rabbitmq))
         front.told = silent
         where = {"broker_url": broker_url, "registry_url": redis_url, "management_url": management_url}
-        server = stack.enter_context(signals(tmp_path / "signals.log", **where))
-        front.wait_asked()
-        code, seconds = server.end()
-        assert (code, seconds < AT_ONCE) == (0, True), seconds
+        server = stack.enter_context(signals(tmp_path / "signals.log", ("-c", WITHOUT_TIMEOUT), **where))
+        wait_for(lambda: front.asked, PATIENCE, "a request to the management API")
+        assert server.end() == 0
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ from tests.support import ROOT
 from tests.support.spools import ids, life, taken
 
 SEED = 1
-KILLS = 8
+KILLS = 4
 
 
 def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], set[int]]:

@@ -1,16 +1,13 @@
 """broker-config/monitoring/: alert rules and dashboards ask only for metrics and labels that are served."""
 
-import json
 import re
 import subprocess
-from typing import Any
 
 import pytest
-from ruamel.yaml import YAML
 
 from scripts.docs.metrics import METRICS
+from tests.support.monitoring import FOLDER, questions, rules
 
-FOLDER = METRICS.parents[1] / "broker-config" / "monitoring"
 OF_PROMETHEUS = {"instance", "le"}
 
 
@@ -21,23 +18,6 @@ def served() -> dict[str, set[str]]:
         series = [f"{name}_{part}" for part in ("bucket", "count", "sum")] if kind == "histogram" else [name]
         for each in series:
             found.setdefault(each, set()).update(re.findall(r"`(\w+)`", labels))
-    return found
-
-
-def rules() -> list[dict[str, Any]]:
-    return [rule for group in YAML(typ="safe").load(FOLDER / "alerts.yaml")["groups"] for rule in group["rules"]]
-
-
-def questions() -> dict[str, str]:
-    """By where it stands."""
-    found = {rule["alert"]: rule["expr"] for rule in rules()}
-    for file in FOLDER.glob("*.json"):
-        board = json.loads(file.read_text())
-        for panel in board["panels"]:
-            found |= {f"{board['title']}: {panel['title']} {each['refId']}": each["expr"] for each in panel["targets"]}
-        for variable in board["templating"]["list"]:
-            if variable["type"] == "query":
-                found[f"{board['title']}: ${variable['name']}"] = variable["query"]["query"]
     return found
 
 

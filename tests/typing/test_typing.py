@@ -25,7 +25,9 @@ def checked(*command: str) -> subprocess.CompletedProcess[str]:
 def by_mypy(file: Path, folder: Path) -> set[int]:
     """The lines with errors, of that file."""
     settings = folder / "mypy.ini"  # a user's, and not this project's
-    settings.write_text(f"[mypy]\nstrict = true\nexplicit_package_bases = true\nmypy_path = {ROOT}\n")
+    settings.write_text(
+        f"[mypy]\nstrict = true\nfollow_imports = silent\nexplicit_package_bases = true\nmypy_path = {ROOT}\n"
+    )
     cache = folder.parent / "mypy-cache"  # for both files: reading the SDK takes most of the time
     done = checked("mypy", "--config-file", str(settings), "--cache-dir", str(cache), str(file))
     assert done.returncode in (0, 1), done.stdout + done.stderr

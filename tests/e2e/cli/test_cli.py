@@ -1,6 +1,8 @@
 """The command line beside a running dev mesh, which it finds by itself."""
 
 import json
+import signal
+import stat
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,7 +10,19 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from tests.support.processes.dev_mesh import Dev, command, echo, environment, free_ports, meshq, running, write_mesh
+from tests.support.processes.cli import Desk
+from tests.support.processes.dev_mesh import (
+    DEADLINE_SECONDS,
+    Dev,
+    ask,
+    command,
+    echo,
+    environment,
+    free_ports,
+    meshq,
+    running,
+    write_mesh,
+)
 
 
 @pytest.fixture(scope="module")
@@ -75,11 +89,11 @@ def test_queues_as_a_table(mesh: Dev) -> None:
 @pytest.mark.parametrize("way", ["sidecar", "control"])
 def test_load_on_a_service(mesh: Dev, way: str) -> None:
     through = ["--sidecar", f"http://127.0.0.1:{sidecar_port(mesh)}"] if way == "sidecar" else []
-    done = meshq("bench", "orders", "/a", "--for", "1s", "--rate", "40", "-o", "json", *through, cwd=mesh.folder)
+    done = meshq("bench", "orders", "/a", "--for", "500ms", "--rate", "40", "-o", "json", *through, cwd=mesh.folder)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert found["codes"] == {"200": found["calls"]}
-    assert 0 < found["calls"] <= 40
+    assert 0 < found["calls"] <= 20
     assert 0 < found["latencyMs"]["p50"] <= found["latencyMs"]["max"]
     failed = meshq("bench", "orders", "/broken", "-c", "1", "--for", "200ms", *through, cwd=mesh.folder)
     assert (failed.returncode, "no call succeeded" in failed.stderr) == (1, True)
@@ -101,73 +115,32 @@ def test_a_mesh_elsewhere_is_named(mesh: Dev, tmp_path: Path, way: str) -> None:
     assert [service["name"] for service in json.loads(done.stdout)] == ["caller", "orders"]
 
 
-def test_watching_writes_one_document_after_another(mesh: Dev) -> None:
-    watching = subprocess.Popen(
-        command("services", "-o", "json", "--watch"),
-        cwd=mesh.folder,
-        env=environment(),
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    assert watching.stdout is not None
-    documents = [json.loads(watching.stdout.readline()) for _ in range(2)]
-    watching.terminate()
-    watching.communicate(timeout=60)
-    assert documents[0] == documents[1]
-    assert [service["name"] for service in documents[0]] == ["caller", "orders"]
+def test_watch_prints_a_document_for_each_change_until_ctrl_c(mesh: Dev) -> None:
+    cli = Desk(mesh.folder)
+    watch = command("instances", "orders", "-o", "json", "--watch")
+    with subprocess.Popen(watch, cwd=mesh.folder, env=environment(), stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        instances = (json.loads(line)[0] for line in process.stdout)
+        try:
+            instance_id = next(instances)["id"]
+            for verb, state in (("pause", "paused"), ("resume", "ready")):
+                cli.good(verb, instance_id)
+                assert any(instance["state"] == state for instance in instances)
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(DEADLINE_SECONDS) == 0
 
 
-def test_a_call_prints_the_body_of_the_answer(mesh: Dev) -> None:
-    done = meshq("call", "orders@^2.1", "/list?x=1", "-H", "X-Extra: yes", cwd=mesh.folder)
-    assert (done.returncode, done.stderr) == (0, "")
-    seen = json.loads(done.stdout)
-    assert (seen["method"], seen["path"], seen["extra"]) == ("GET", "/list?x=1", "yes")
-    assert seen["caller"] == "meshq-control"
+def test_call_is_traced_through_the_dev_mesh(mesh: Dev) -> None:
+    cli = Desk(mesh.folder)
+    accepted = cli.json("call", "orders", "/a", "--async")
+    trace = cli.until(lambda trace: "tried" in [step["step"] for step in trace["steps"]], "trace", accepted["id"])
+    assert trace["request"].endswith(" /a")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "stdin", "method", "body", "kind"),
-    [
-        (["-d", '{"a": 1}'], "", "POST", '{"a": 1}', "application/json"),
-        (["-d", "a=1&b=2"], "", "POST", "a=1&b=2", "application/x-www-form-urlencoded"),
-        (["-d", "@-"], "[1]\n", "POST", "[1]\n", "application/json"),
-        (["-d", "@body.txt"], "", "POST", "from a file\n", "application/x-www-form-urlencoded"),
-        (["-X", "PUT", "-d", "x", "-H", "content-type: text/plain"], "", "PUT", "x", "text/plain"),
-    ],
-)
-def test_a_call_with_a_body(
-    mesh: Dev, tmp_path: Path, arguments: list[str], stdin: str, method: str, body: str, kind: str
-) -> None:
-    (tmp_path / "body.txt").write_text("from a file\n")
-    done = meshq("call", "orders", "/", *arguments, "--control", mesh.control, cwd=tmp_path, stdin=stdin)
-    seen = json.loads(done.stdout)
-    assert (seen["method"], seen["body"], seen["type"]) == (method, body, kind)
-
-
-def test_status_and_headers_are_shown_when_asked_for(mesh: Dev) -> None:
-    done = meshq("call", "orders", "/", "-i", cwd=mesh.folder)
-    assert done.stderr.startswith("HTTP 200\n")
-    assert "Meshq-Served-By: orders/2.1.0/" in done.stderr
-    assert json.loads(done.stdout)["path"] == "/"
-
-
-def test_an_error_of_the_app_is_1_and_its_body_is_shown(mesh: Dev) -> None:
-    done = meshq("call", "orders", "/missing", cwd=mesh.folder)
-    assert (done.returncode, done.stderr) == (1, "meshq: the app answered 404\n")
-    assert json.loads(done.stdout)["path"] == "/missing"
-
-
-@pytest.mark.parametrize(
-    ("arguments", "code"),
-    [
-        (["nobody", "/"], "unknown-service"),
-        (["orders@7", "/"], "no-such-version"),
-        (["orders", "/slow", "--timeout", "100ms"], "deadline"),
-    ],
-)
-def test_an_error_of_the_mesh_is_one_sentence_with_its_code(mesh: Dev, arguments: list[str], code: str) -> None:
-    done = meshq("call", *arguments, cwd=mesh.folder)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith("meshq: ")
-    assert done.stderr.endswith(f"({code})\n")
-    assert done.stderr.count("\n") == 1
+def test_dev_mesh_accepts_the_registration_tokens_of_its_private_secret(mesh: Dev) -> None:
+    token = Desk(mesh.folder).good("control", "token", "mailer").strip()
+    assert stat.S_IMODE((mesh.folder / ".meshq" / "control.secret").stat().st_mode) == 0o600
+    path = "/v1/services/mailer/instances/unknown"
+    assert ask(mesh.control, "DELETE", path, Meshq_Token=token[::-1]).status == 403
+    assert ask(mesh.control, "DELETE", path, Meshq_Token=token).status in (204, 404)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
+from tests.support.processes.cli import Desk
 from tests.support.processes.dev_mesh import ROOT, Dev, ask, echo, free_ports, meshq, running, wait_gone, write_mesh
 from tests.support.servers.processes import wait_for
 from tests.support.servers.requirements import require_program
@@ -203,11 +204,24 @@ def test_every_client_finds_the_others_in_its_environment(tmp_path: Path) -> Non
 
 
 def test_an_app_that_only_calls_says_by_its_exit_code_how_it_went(tmp_path: Path) -> None:
-    unhappy = "trap 'echo unhappy; exit 5' TERM; while :; do sleep 0.1; done"
+    unhappy = "trap 'echo unhappy; exit 5' TERM; echo trapped; while :; do sleep 0.1; done"
     write_mesh(tmp_path / "mesh", echo("unhappy", free_ports(), command=unhappy, port=0))
-    with running(tmp_path / "mesh", "--control-port", "0", "--for", "8s") as dev:
-        assert dev.ended() == 1
+    with running(
+        tmp_path / "mesh",
+        "--control-port",
+        "0",
+    ) as dev:
+        dev.wait_for("│ trapped")
+        dev.wait_for("the app is ready")
+        assert dev.end() == 1
     assert "unhappy ended with exit code 5" in dev.text
+
+
+def test_for_ends_the_run_by_itself(tmp_path: Path) -> None:
+    write_mesh(tmp_path, echo("idle", free_ports(), command="sleep 600", port=0))
+    with running(tmp_path, "--control-port", "0", "--for", "500ms") as dev:
+        dev.ended()
+    assert "stopping" in dev.text
 
 
 def test_ctrl_c_lets_a_request_finish_and_leaves_nobody(tmp_path: Path) -> None:
@@ -260,7 +274,7 @@ def test_an_app_that_is_told_to_end_still_reaches_the_others(tmp_path: Path, ser
     leaving = echo("shop", first, command=f"{sys.executable} leaving.py")
     write_mesh(tmp_path, leaving if serves else {**leaving, "port": 0}, echo("beta", first + 10))
     with running(tmp_path, "--control-port", str(first + 90)) as dev:
-        dev.wait_for("open")
+        dev.wait_for("│ open")
         dev.wait_for("beta .* ready after")
         dev.end()
         assert "said 202 200" in dev.text
@@ -270,6 +284,7 @@ def test_a_second_ctrl_c_ends_an_app_that_does_not_listen(tmp_path: Path) -> Non
     stubborn = "trap '' TERM; echo deaf to it; while :; do sleep 0.1; done"
     write_mesh(tmp_path / "mesh", echo("stubborn", free_ports(), command=stubborn, port=0))
     with running(tmp_path / "mesh", "--control-port", "0") as dev:
+        dev.wait_for("│ deaf to it")
         dev.wait_for("the app is ready")
         pids = list(dev.pids().values())
         dev.process.send_signal(signal.SIGINT)
@@ -284,15 +299,24 @@ def test_a_killed_run_takes_its_apps_along_and_can_be_started_again(tmp_path: Pa
     with running(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
         app = dev.pids()["alpha"]
+        Desk(dev.folder).good("call", "alpha", "/missing", "--async")
+        letters = Desk(dev.folder).until(bool, "dead", "list", "alpha.v1")
+        # Its confirm follows the commit of everything before it.
+        Desk(dev.folder).good("call", "alpha", "/later", "--async", "-H", "Meshq-Delay: 1h")
         dev.process.kill()
         dev.process.wait()
         stale = meshq("services", "--control", str(dev.folder), cwd=tmp_path)
         assert stale.returncode == 69
         assert f"was killed (process {dev.process.pid})" in stale.stderr
+    write_mesh(tmp_path / "mesh", echo("alpha", first, port=first + 7, version="2.0.0"))
     with running(tmp_path / "mesh", "--control-port", "0") as again:
         again.wait_for("the app is ready")
         wait_gone([app])
-        assert ask(f"http://127.0.0.1:{first}", "GET", "/v1/call/alpha/x").status == 200
+        assert ask(f"http://127.0.0.1:{first}", "GET", "/v1/call/alpha@2/x").status == 200
+        # Versions and queues outlast a run.
+        versions = ask(again.control, "GET", "/v1/services/alpha").body["versions"]
+        assert {version["topic"] for version in versions} == {"alpha.v1", "alpha.v2"}
+        assert [each["id"] for each in Desk(again.folder).json("dead", "list", "alpha.v1")] == [letters[0]["id"]]
         assert again.end() == 0
 
 

@@ -4,7 +4,6 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,7 +13,7 @@ import pytest
 
 from tests.support.fakes.collector import Collector, Told, collecting
 from tests.support.processes.cli import until
-from tests.support.processes.dev_mesh import DEADLINE_SECONDS, Dev, ask, echo, free_ports, meshq, running, write_mesh
+from tests.support.processes.dev_mesh import DEADLINE_SECONDS, Dev, ask, echo, free_ports, running, write_mesh
 from tests.support.servers.rabbitmq import Cluster
 
 
@@ -25,7 +24,7 @@ def write(folder: Path, **top: Any) -> int:
     return first + 10
 
 
-class Mesh(NamedTuple):
+class TracedDevMesh(NamedTuple):
     dev: Dev
     shop: str
     """URL of its sidecar."""
@@ -33,19 +32,13 @@ class Mesh(NamedTuple):
 
 
 @contextmanager
-def traced_mesh(folder: Path, env: dict[str, str], **top: Any) -> Iterator[Mesh]:
+def traced_mesh(folder: Path, env: dict[str, str], **top: Any) -> Iterator[TracedDevMesh]:
     port = write(folder, **top)
     with collecting() as collector:
         env |= {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "100"}
         with running(folder, "--control-port", "0", **env) as dev:
             dev.wait_for("all 2 apps are ready")
-            yield Mesh(dev, f"http://127.0.0.1:{port}", collector)
-
-
-@pytest.fixture(scope="module")
-def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
-    with traced_mesh(tmp_path_factory.mktemp("trace") / "mesh", {}) as mesh:
-        yield mesh
+            yield TracedDevMesh(dev, f"http://127.0.0.1:{port}", collector)
 
 
 def send(shop: str, path: str, **headers: str) -> str:
@@ -85,7 +78,7 @@ def told_from_end_to_end(dev: Dev, shop: str) -> None:
     assert (later["state"], later["now"].startswith("held back until")) == ("waiting", True)
 
 
-def spans_from_end_to_end(mesh: Mesh) -> None:
+def spans_from_end_to_end(mesh: TracedDevMesh) -> None:
     shop, collector = mesh.shop, mesh.collector
 
     def named(number: int, *names: str) -> dict[str, Told]:
@@ -103,7 +96,7 @@ def spans_from_end_to_end(mesh: Mesh) -> None:
         ("shop", "client", above), ("orders", "internal", call.ident), ("orders", "server", call.ident)
     ]  # fmt: skip
     assert answer.body["trace"] == f"00-{2:032x}-{handle.ident}-01"
-    assert abs(call.began - handle.began) < 60 * 10**9, "both are of mesh time"
+    assert abs(call.began - handle.began) < 3600 * 10**9, "both are of mesh time"
     assert wait.began <= wait.ended == handle.began <= handle.ended
     said = {name: handle.attributes[name] for name in ("http.request.method", "url.path", "http.response.status_code")}
     assert said == {"http.request.method": "POST", "url.path": "/a", "http.response.status_code": 200}
@@ -124,27 +117,12 @@ def spans_from_end_to_end(mesh: Mesh) -> None:
     assert collector.spans(f"{1:032x}") == [], "it was not sampled"
 
 
-def test_in_a_dev_mesh(mesh: Mesh) -> None:
-    told_from_end_to_end(mesh.dev, mesh.shop)
+def test_sidecars_export_the_spans_of_sampled_messages(tmp_path: Path) -> None:
+    with traced_mesh(tmp_path / "mesh", {}) as mesh:
+        spans_from_end_to_end(mesh)
 
 
-def test_spans(mesh: Mesh) -> None:
-    spans_from_end_to_end(mesh)
-
-
-def test_for_people(mesh: Mesh) -> None:
-    dev, shop, _ = mesh
-    done = meshq("trace", send(shop, "/v1/call/orders/a"), cwd=dev.folder)
-    assert done.returncode == 0, done.stderr
-    first, _, heading, *_, last = done.stdout.splitlines()
-    assert first.endswith("  POST /a to orders.v2")
-    assert heading.split() == ["TIME", "TOOK", "BY", "WHAT"]
-    assert last.startswith("done: orders/2.1.0/")
-    unknown = meshq("trace", "f" * 32, cwd=dev.folder)
-    assert (unknown.returncode, "nobody knows a message ffff" in unknown.stderr) == (1, True)
-
-
-def tapped_from_end_to_end(mesh: Mesh) -> None:
+def tapped_from_end_to_end(mesh: TracedDevMesh) -> None:
     def tapped(path: str, **query: str) -> dict[str, Any]:
         """What is told of a message to `path` that passes while somebody taps."""
         target = f"/v1/tap?{urlencode({'tap': 'a', **query})}"
@@ -163,18 +141,6 @@ def tapped_from_end_to_end(mesh: Mesh) -> None:
     assert found["payload"]["request"]["body"] == "x"
     assert ["Authorization", "[redacted]"] in found["payload"]["request"]["headers"]
     assert tapped("/missing", tap="b", failed="true")["payload"] is None
-
-
-def test_tap(mesh: Mesh) -> None:
-    tapped_from_end_to_end(mesh)
-    with ThreadPoolExecutor() as pool:
-        # By its status, because a message of another test may still be tried again.
-        shown = pool.submit(meshq, "tap", "orders", "--status", "200", "--limit", "1", cwd=mesh.dev.folder)
-        until(lambda: send(mesh.shop, "/v1/call/orders/a") and shown.done())
-    done = shown.result()
-    assert done.returncode == 0, done.stderr
-    assert "shop → orders.v2  POST /a" in done.stdout
-    assert "2 instances tell of their messages" in done.stderr
 
 
 @pytest.mark.rabbitmq

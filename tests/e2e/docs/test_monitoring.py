@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.repo.test_monitoring import FOLDER, questions
+from tests.support.monitoring import FOLDER, questions
 from tests.support.processes.cli import until
 from tests.support.processes.dev_mesh import ask, echo, free_ports, running, write_mesh
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, listening

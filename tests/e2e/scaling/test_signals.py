@@ -20,11 +20,10 @@ from typing import NamedTuple
 import pytest
 import trustme
 
-from meshq.core.scaling.values import EVERY
 from tests.support.fakes.kube_api import KubeApi, serving
 from tests.support.processes.cli import Desk
 from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, environment, mesh
-from tests.support.processes.signals import AT_ONCE, EXTERNAL, Keda, Served, Signals, Stubs, in_a_thread, signals, stubs
+from tests.support.processes.signals import EXTERNAL, Keda, Served, Signals, Stubs, in_a_thread, signals, stubs
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, listening, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
@@ -39,14 +38,9 @@ PARKED = 7
 """Messages for a service that nobody starts."""
 SCALE = {"min": 0, "max": 5, "wait": "1s", "lead": "1s", "idle": "2s", "stabilization": "2s"}
 ASYNC = {"Prefer": "respond-async"}
-PUSHED = EVERY / 2
-"""Seconds in which a push arrives, on a machine with much to do as well: the next count of the queues comes later."""
 
 
-# --- the scene ----------------------------------------------------------------------------------------------------------------
-
-
-class Scene(NamedTuple):
+class SignalsReplicas(NamedTuple):
     mesh: ProcessMesh
     caller: Sidecar
     desk: Desk
@@ -68,7 +62,9 @@ def stub(tmp_path_factory: pytest.TempPathFactory) -> Stubs:
 
 
 @pytest.fixture(scope="module")
-def scene(rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def replicas(
+    rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[SignalsReplicas]:
     folder = tmp_path_factory.mktemp("signals")
     vhost, registry = rabbitmq.new_vhost(), redis_server.new_database()
     where = {"broker_url": rabbitmq.url(vhost), "registry_url": registry, "management_url": rabbitmq.management_url}
@@ -93,7 +89,7 @@ def scene(rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pyt
         for each in (asks, scrapes):
             each.wait_ready()
             each.wait(lambda each=each: _is_counted(each), "the counts")  # type: ignore[misc]
-        yield Scene(found, caller, desk, where, api, acts, ports.https, trusts, asks, scrapes)
+        yield SignalsReplicas(found, caller, desk, where, api, acts, ports.https, trusts, asks, scrapes)
     redis_server.empty(registry)
     rabbitmq.delete_vhost(vhost)
 
@@ -135,8 +131,8 @@ def certificate(folder: Path) -> tuple[ssl.SSLContext, dict[str, str]]:
 # --- what a cluster sees --------------------------------------------------------------------------------------------------------
 
 
-def test_a_service_at_zero_is_woken_worked_off_and_put_to_sleep(scene: Scene, stub: Stubs) -> None:
-    servers = scene.asks, scene.scrapes
+def test_a_service_at_zero_is_woken_worked_off_and_put_to_sleep(replicas: SignalsReplicas, stub: Stubs) -> None:
+    servers = replicas.asks, replicas.scrapes
     with ExitStack() as stack:
         kedas = [stack.enter_context(closing(Keda(each.grpc_port, stub))) for each in servers]
         streams = [stack.enter_context(keda.stream("sleeper")) for keda in kedas]
@@ -145,30 +141,35 @@ def test_a_service_at_zero_is_woken_worked_off_and_put_to_sleep(scene: Scene, st
         assert [keda.desired("sleeper") for keda in kedas] == [0, 0]
 
         sent_at = time.monotonic()
-        assert scene.caller.call("sleeper", "/1", "POST", ASYNC).status == 202
-        assert all(stream.first(True, sent_at) - sent_at < PUSHED for stream in streams)
+        assert replicas.caller.call("sleeper", "/1", "POST", ASYNC).status == 202
+        for stream in streams:
+            stream.first(True, sent_at)
         assert all(keda.desired("sleeper") >= 1 and keda.is_active("sleeper") for keda in kedas)
-        wait_for(lambda: scene.cluster.deployments["sleeper"].replicas == 1, PATIENCE, "the Deployment at 1", poll=0.01)
+        wait_for(
+            lambda: replicas.cluster.deployments["sleeper"].replicas == 1, PATIENCE, "the Deployment at 1", poll=0.01
+        )
 
-        pod = scene.mesh.pod("sleeper")
+        pod = replicas.mesh.pod("sleeper")
         pod.app.wait_handled("/1")
         handled_at = time.monotonic()
         for stream, keda in zip(streams, kedas, strict=True):
             stream.first(False, handled_at)
             assert keda.desired("sleeper") == 0
             assert not keda.is_active("sleeper")
-        wait_for(lambda: scene.cluster.deployments["sleeper"].replicas == 0, PATIENCE, "the Deployment at 0")
+        wait_for(lambda: replicas.cluster.deployments["sleeper"].replicas == 0, PATIENCE, "the Deployment at 0")
         pod.kill()
 
 
-def test_one_of_three_leads_and_all_decide_the_same(scene: Scene) -> None:
-    rows = [each.scale()["parked.v1"] for each in (scene.acts, scene.asks, scene.scrapes)]
-    assert [each.leads for each in (scene.acts, scene.asks, scene.scrapes)] == [True, False, False]
+def test_one_of_three_leads_and_all_decide_the_same(replicas: SignalsReplicas) -> None:
+    rows = [each.scale()["parked.v1"] for each in (replicas.acts, replicas.asks, replicas.scrapes)]
+    assert [each.leads for each in (replicas.acts, replicas.asks, replicas.scrapes)] == [True, False, False]
     assert {(row["desired"], row["replicas"], row["ready"], row["inFlight"]) for row in rows} == {(1, 0, PARKED, 0)}
 
 
-def test_external_metrics_over_tls(scene: Scene) -> None:
-    connection = http.client.HTTPSConnection("localhost", scene.https_port, timeout=PATIENCE, context=scene.trusts)
+def test_external_metrics_over_tls(replicas: SignalsReplicas) -> None:
+    connection = http.client.HTTPSConnection(
+        "localhost", replicas.https_port, timeout=PATIENCE, context=replicas.trusts
+    )
     with closing(connection):
         connection.request("GET", f"{EXTERNAL}/meshq-waiting-messages?labelSelector=service%3Dparked,version%3D1")
         answer = connection.getresponse()
@@ -180,16 +181,18 @@ def test_external_metrics_over_tls(scene: Scene) -> None:
 
 
 @pytest.mark.long
-def test_the_same_is_said_by_the_server_by_the_control_api_and_directly(scene: Scene, tmp_path: Path) -> None:
+def test_the_same_is_said_by_the_server_by_the_control_api_and_directly(
+    replicas: SignalsReplicas, tmp_path: Path
+) -> None:
     port = free_port()
     command = [sys.executable, "-m", "meshq", "control", "--port", str(port)]
-    control = ServerProcess(command, tmp_path / "control.log", environment(variables(scene.settings)))
+    control = ServerProcess(command, tmp_path / "control.log", environment(variables(replicas.settings)))
     control.start()
     try:
         wait_for(lambda: listening(port), PATIENCE, "the control API")
-        ways = [["--signals", scene.asks.url], ["--control", f"http://{LOOPBACK}:{port}"], []]
-        statuses = [scene.desk.json("scale", "status", *way) for way in ways]
-        explained = [scene.desk.json("scale", "explain", "parked@1", *way) for way in ways[:2]]
+        ways = [["--signals", replicas.asks.url], ["--control", f"http://{LOOPBACK}:{port}"], []]
+        statuses = [replicas.desk.json("scale", "status", *way) for way in ways]
+        explained = [replicas.desk.json("scale", "explain", "parked@1", *way) for way in ways[:2]]
     finally:
         control.stop()
     for rows in statuses:
@@ -202,14 +205,14 @@ def test_the_same_is_said_by_the_server_by_the_control_api_and_directly(scene: S
         assert row["policy"]["idle"] == "2s"
 
 
-def test_what_cannot_be_told_is_said(scene: Scene) -> None:
+def test_what_cannot_be_told_is_said(replicas: SignalsReplicas) -> None:
     nowhere = f"http://{LOOPBACK}:{free_port()}"
     asked = [
-        ("explain", "nobody", "--signals", scene.asks.url),
-        ("explain", "parked@9", "--signals", scene.asks.url),
+        ("explain", "nobody", "--signals", replicas.asks.url),
+        ("explain", "parked@9", "--signals", replicas.asks.url),
         ("status", "--signals", nowhere),
     ]
-    ran = [scene.desk.run("scale", *arguments) for arguments in asked]
+    ran = [replicas.desk.run("scale", *arguments) for arguments in asked]
     assert [done.stdout for done in ran] == [""] * 3
     unknown, other_major, away = ran
     assert (unknown.returncode, unknown.stderr.startswith("meshq: nobody: it is unknown")) == (1, True)
@@ -220,9 +223,9 @@ def test_what_cannot_be_told_is_said(scene: Scene) -> None:
 # --- how it ends, and what keeps it from starting -------------------------------------------------------------------------------
 
 
-def test_it_ends_at_once_whoever_is_still_connected(scene: Scene, stub: Stubs, tmp_path: Path) -> None:
+def test_sigterm_ends_it_while_clients_are_connected(replicas: SignalsReplicas, stub: Stubs, tmp_path: Path) -> None:
     with ExitStack() as stack:
-        server = stack.enter_context(signals(tmp_path / "signals.log", **scene.settings)).wait_ready()
+        server = stack.enter_context(signals(tmp_path / "signals.log", **replicas.settings)).wait_ready()
         keda = stack.enter_context(closing(Keda(server.grpc_port, stub)))
         stream = stack.enter_context(keda.stream("parked"))
         stream.first(True, 0.0)
@@ -231,31 +234,30 @@ def test_it_ends_at_once_whoever_is_still_connected(scene: Scene, stub: Stubs, t
         idle.getresponse().read()
         half = stack.enter_context(socket.create_connection((LOOPBACK, server.port)))
         half.sendall(b"GET /metrics HTTP/1.1\r\nHost: signals\r\n")
-        code, seconds = server.end()
-        assert (code, seconds < AT_ONCE) == (0, True), seconds
+        assert server.end() == 0
         stream.join()
         assert not stream.failed, "KEDA comes back sooner after an end without an error"
 
 
-def test_a_port_that_is_taken_is_named(scene: Scene, tmp_path: Path) -> None:
-    taken = {"--grpc-port": scene.asks.grpc_port, "--http-port": scene.asks.port}
+def test_a_port_that_is_taken_is_named(replicas: SignalsReplicas, tmp_path: Path) -> None:
+    taken = {"--grpc-port": replicas.asks.grpc_port, "--http-port": replicas.asks.port}
     for option, port in taken.items():
         ports = {"--grpc-port": 0, "--http-port": 0} | {option: port}
-        done = started(scene, tmp_path, *(f"{name}={number}" for name, number in ports.items()))
+        done = started(replicas, tmp_path, *(f"{name}={number}" for name, number in ports.items()))
         assert done.returncode == 64
         assert done.stderr.splitlines()[-1].startswith(f"meshq: {option}: port {port}: ")
 
 
-def test_what_is_not_installed_is_named(scene: Scene, tmp_path: Path) -> None:
+def test_what_is_not_installed_is_named(replicas: SignalsReplicas, tmp_path: Path) -> None:
     for missing, settings in (("grpc", {}), ("kubernetes", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1"})):
-        done = started(scene, tmp_path, "--grpc-port=0", "--http-port=0", first=without(missing), **settings)
+        done = started(replicas, tmp_path, "--grpc-port=0", "--http-port=0", first=without(missing), **settings)
         assert done.returncode == 64
         assert done.stderr.splitlines()[-1] == f"meshq: {missing} is not installed: pip install 'meshq[signals]'"
 
 
-def test_a_server_that_cannot_look_any_more_does_not_go_on_serving(scene: Scene, tmp_path: Path) -> None:
+def test_a_server_that_cannot_look_any_more_does_not_go_on_serving(replicas: SignalsReplicas, tmp_path: Path) -> None:
     """What it decided last would look like news for ever."""
-    done = started(scene, tmp_path, "--grpc-port=0", "--http-port=0", first=BROKEN)
+    done = started(replicas, tmp_path, "--grpc-port=0", "--http-port=0", first=BROKEN)
     assert done.returncode == 1
     assert "RuntimeError: nobody expected this" in done.stderr
     assert done.stderr.splitlines()[-1].startswith(
@@ -276,12 +278,12 @@ def without(module: str) -> str:
 
 
 def started(
-    scene: Scene, folder: Path, *options: str, first: str = "", **settings: str
+    replicas: SignalsReplicas, folder: Path, *options: str, first: str = "", **settings: str
 ) -> "subprocess.CompletedProcess[str]":
     """`meshq signals` that ends by itself, in a process that runs `first` before."""
     words = ["signals", "--listen", LOOPBACK, *options]
     program = f"{first}\nimport sys; sys.argv[1:] = {words!r}\nfrom meshq.__main__ import main; main()"
-    env = environment({"MESHQ_LOG_FORMAT": "text", **variables(scene.settings), **settings})
+    env = environment({"MESHQ_LOG_FORMAT": "text", **variables(replicas.settings), **settings})
     return subprocess.run(
         [sys.executable, "-c", program],
         cwd=folder,

@@ -13,7 +13,7 @@ from tests.support.servers.processes import ServerProcess, wait_for
 
 DURABLY = {"Prefer": "respond-async"}
 EMBEDDED = pytest.param("embedded", id="embedded")
-SERVERS = pytest.param("servers", id="servers", marks=[pytest.mark.rabbitmq, pytest.mark.redis])
+SERVERS = pytest.param("servers", id="servers", marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long])
 
 
 class LinkedApp:

@@ -14,10 +14,10 @@ import dns.resolver
 import pytest
 
 from tests.e2e.sidecar.namespaces import in_namespaces
-from tests.support.processes.pods import PATIENCE, ProcessMesh, Sidecar, ask, mesh
-from tests.support.servers.processes import LOOPBACK, free_port, wait_for
+from tests.support.processes.pods import PATIENCE, ProcessMesh, ask, mesh
+from tests.support.servers.processes import LOOPBACK, free_port
 from tests.support.servers.rabbitmq import Cluster
-from tests.support.servers.redis import RedisDatabases, RedisServer
+from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.requirements import require_program
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
@@ -33,7 +33,7 @@ def short(port: int, *words: str) -> list[str]:
     return dig(port, "+short", *words).splitlines()
 
 
-class World:
+class Services:
     def __init__(self, found: ProcessMesh) -> None:
         self.mesh = found
         self.old = found.pod("orders", service_version="1.4.0")
@@ -57,10 +57,12 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def services(
+    rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Services]:
     vhost = rabbitmq.new_vhost()
     with mesh(rabbitmq.url(vhost), redis_server.new_database(), tmp_path_factory.mktemp("mesh")) as found:
-        yield World(found)
+        yield Services(found)
     rabbitmq.delete_vhost(vhost)
 
 
@@ -68,62 +70,62 @@ def world(rabbitmq: Cluster, redis_server: RedisDatabases, tmp_path_factory: pyt
 
 
 @pytest.mark.parametrize("options", [(), ("+tcp",), ("+noedns",), ("+bufsize=512",), ("+nocookie",), ("+dnssec",)])
-def test_dig_finds_services(world: World, options: tuple[str, ...]) -> None:
+def test_dig_finds_services(services: Services, options: tuple[str, ...]) -> None:
     for name in ("orders.mesh", "v1.orders.mesh", "V2.Orders.Mesh", "shop.mesh"):
-        said = dig(world.port, *options, name, "A")
+        said = dig(services.port, *options, name, "A")
         assert "status: NOERROR" in said
         assert re.search(rf"^{name}\.\s+5\s+IN\s+A\s+127\.0\.0\.1$", said, re.MULTILINE)
         assert re.search(r"flags: qr aa rd( ad)? ra;", said)
 
 
-def test_dig_finds_v6_where_the_sidecar_listens_there(world: World) -> None:
+def test_dig_finds_v6_where_the_sidecar_listens_there(services: Services) -> None:
     listens = (
-        f"[::1]:{world.port}"
+        f"[::1]:{services.port}"
         in subprocess.run([require_program("ss"), "-uln"], capture_output=True, text=True, check=True).stdout
     )
-    said = dig(world.port, "orders.mesh", "AAAA")
+    said = dig(services.port, "orders.mesh", "AAAA")
     assert "status: NOERROR" in said
-    assert ("::1" in short(world.port, "orders.mesh", "AAAA")) is listens
+    assert ("::1" in short(services.port, "orders.mesh", "AAAA")) is listens
     assert ("SOA" in said) is not listens
 
 
-def test_dig_is_told_what_is_not_there(world: World) -> None:
+def test_dig_is_told_what_is_not_there(services: Services) -> None:
     for name in ("unknown.mesh", "v9.orders.mesh", "nobody.orders.mesh"):
-        said = dig(world.port, name)
+        said = dig(services.port, name)
         assert "status: NXDOMAIN" in said
         assert re.search(r"^mesh\.\s+1\s+IN\s+SOA\s", said, re.MULTILINE)
-    said = dig(world.port, "orders.mesh", "MX")
+    said = dig(services.port, "orders.mesh", "MX")
     assert "status: NOERROR" in said
     assert "ANSWER: 0" in said
 
 
-def test_dig_finds_the_way_to_a_service(world: World) -> None:
-    assert short(world.port, "_http._tcp.orders.mesh", "SRV") == [f"0 0 {world.host_port} orders.mesh."]
-    assert short(world.port, "_http._tcp.v1.orders.mesh", "SRV") == [f"0 0 {world.host_port} v1.orders.mesh."]
+def test_dig_finds_the_way_to_a_service(services: Services) -> None:
+    assert short(services.port, "_http._tcp.orders.mesh", "SRV") == [f"0 0 {services.host_port} orders.mesh."]
+    assert short(services.port, "_http._tcp.v1.orders.mesh", "SRV") == [f"0 0 {services.host_port} v1.orders.mesh."]
 
 
-def test_dig_finds_instances(world: World) -> None:
-    pod = world.pod("2.3.1")
+def test_dig_finds_instances(services: Services) -> None:
+    pod = services.pod("2.3.1")
     name = f"{pod['id']}.orders.mesh"
     host, _, _ = pod["address"].rpartition(":")
     kind, address = ("AAAA", host.strip("[]")) if "[" in host else ("A", host)
-    assert short(world.port, name, kind) == [address]
-    assert short(world.port, name, "TXT") == [f'"instance={pod["id"]}" "version=2.3.1" "state=ready"']
-    assert len(short(world.port, "orders.mesh", "TXT")) == 2
-    assert f"{name}." in short(world.port, "-x", address)
-    said = short(world.port, f"_http._tcp.{name}", "SRV")
-    assert said == [f"0 0 {world.new.app.port} {name}."]
-    assert f"{pod['id']}._http._tcp.orders.mesh." in short(world.port, "_http._tcp.orders.mesh", "PTR")
+    assert short(services.port, name, kind) == [address]
+    assert short(services.port, name, "TXT") == [f'"instance={pod["id"]}" "version=2.3.1" "state=ready"']
+    assert len(short(services.port, "orders.mesh", "TXT")) == 2
+    assert f"{name}." in short(services.port, "-x", address)
+    said = short(services.port, f"_http._tcp.{name}", "SRV")
+    assert said == [f"0 0 {services.new.app.port} {name}."]
+    assert f"{pod['id']}._http._tcp.orders.mesh." in short(services.port, "_http._tcp.orders.mesh", "PTR")
 
 
-def test_dig_gets_next_to_nothing_for_any(world: World) -> None:
-    assert short(world.port, "orders.mesh", "ANY", "+notcp") == ['"RFC8482" ""']
+def test_dig_gets_next_to_nothing_for_any(services: Services) -> None:
+    assert short(services.port, "orders.mesh", "ANY", "+notcp") == ['"RFC8482" ""']
 
 
-def test_dig_is_refused_other_classes_and_versions(world: World) -> None:
-    assert "status: REFUSED" in dig(world.port, "version.bind", "TXT", "CH")
-    assert "status: BADVERS" in dig(world.port, "+edns=9", "+noednsnegotiation", "orders.mesh")
-    assert "status: NOTIMP" in dig(world.port, "+opcode=STATUS", "orders.mesh")
+def test_dig_is_refused_other_classes_and_versions(services: Services) -> None:
+    assert "status: REFUSED" in dig(services.port, "version.bind", "TXT", "CH")
+    assert "status: BADVERS" in dig(services.port, "+edns=9", "+noednsnegotiation", "orders.mesh")
+    assert "status: NOTIMP" in dig(services.port, "+opcode=STATUS", "orders.mesh")
 
 
 # --- dnspython --------------------------------------------------------------------------------------------------------------------
@@ -136,11 +138,11 @@ def resolver(port: int) -> dns.resolver.Resolver:
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_a_resolver_library_finds_them_too(world: World, tcp: bool) -> None:
-    found = resolver(world.port)
+def test_a_resolver_library_finds_them_too(services: Services, tcp: bool) -> None:
+    found = resolver(services.port)
     assert [r.address for r in found.resolve("orders.mesh", "A", tcp=tcp)] == [LOOPBACK]
     (srv,) = found.resolve("_http._tcp.orders.mesh", "SRV", tcp=tcp)
-    assert (srv.target.to_text(), srv.port) == ("orders.mesh.", world.host_port)
+    assert (srv.target.to_text(), srv.port) == ("orders.mesh.", services.host_port)
     states = {b"version=1.4.0", b"version=2.3.1", b"state=ready"}
     texts = [set(r.strings) & states for r in found.resolve("orders.mesh", "TXT", tcp=tcp)]
     assert {frozenset(text) for text in texts} == {frozenset({v, b"state=ready"}) for v in states - {b"state=ready"}}
@@ -150,56 +152,28 @@ def test_a_resolver_library_finds_them_too(world: World, tcp: bool) -> None:
         found.resolve("orders.mesh", "MX", tcp=tcp)
 
 
-def test_queries_are_counted(world: World) -> None:
-    before = world.shop.metric("dns_queries_total", result="unknown")
-    short(world.port, "nobody.mesh")
-    assert world.shop.metric("dns_queries_total", result="unknown") == before + 1
-    about = json.loads(ask(world.shop.port, "/v1/self").body)["dns"]
-    assert (about["port"], about["capture"] is not None) == (world.port, True)
+def test_queries_are_counted(services: Services) -> None:
+    before = services.shop.metric("dns_queries_total", result="unknown")
+    short(services.port, "nobody.mesh")
+    assert services.shop.metric("dns_queries_total", result="unknown") == before + 1
+    about = json.loads(ask(services.shop.port, "/v1/self").body)["dns"]
+    assert (about["port"], about["capture"] is not None) == (services.port, True)
 
 
 # --- by Host ----------------------------------------------------------------------------------------------------------------------
 
 
-def test_host_ports_take_names_of_services(world: World) -> None:
+def test_host_ports_take_names_of_services(services: Services) -> None:
     for host, version in (("orders.mesh", "2.3.1"), ("v1.orders.mesh:80", "1.4.0"), ("orders", "2.3.1")):
-        answer = ask(world.host_port, "/", headers={"Host": host})
+        answer = ask(services.host_port, "/", headers={"Host": host})
         assert answer.status == 200
         assert answer.headers["Meshq-Served-By"].split("/")[1] == version
-    assert ask(world.host_port, "http://v1.orders.mesh/").status == 200
+    assert ask(services.host_port, "http://v1.orders.mesh/").status == 200
     for host in ("localhost", LOOPBACK, "evil.example", "unknown", "kubernetes.default.svc.cluster.local"):
-        answer = ask(world.host_port, "/v1/self", headers={"Host": host})
+        answer = ask(services.host_port, "/v1/self", headers={"Host": host})
         assert (answer.status, answer.code) == (421, "misdirected")
     passed_on = {"Host": "orders.mesh", "Origin": "http://shop.example"}
-    assert ask(world.host_port, "/", headers=passed_on).status == 200
-
-
-# --- faults -----------------------------------------------------------------------------------------------------------------------
-
-
-def test_names_go_on_without_the_registry(broker_url: str, fault_redis: RedisServer, tmp_path: Path) -> None:
-    fault_redis.kill()
-    with mesh(broker_url, fault_redis.url, tmp_path / "mesh") as found:
-        orders = found.pod("orders")
-        shop = found.sidecar("shop")
-        wait_for(lambda: answers(shop), PATIENCE, "mesh DNS")
-        assert "status: SERVFAIL" in dig(shop.dns_port, "orders.mesh")
-        fault_redis.start()
-        for sidecar in (orders.sidecar, shop):
-            sidecar.wait_ready()
-        wait_for(lambda: short(shop.dns_port, "orders.mesh") == [LOOPBACK], PATIENCE, "orders.mesh")
-        fault_redis.kill()
-        shop.wait(lambda: shop.metric("registry_stale") == 1, "a stale picture")
-        assert short(shop.dns_port, "orders.mesh") == [LOOPBACK]
-        assert "status: NXDOMAIN" in dig(shop.dns_port, "unknown.mesh")
-
-
-def answers(sidecar: Sidecar) -> bool:
-    try:
-        dns.query.udp(dns.message.make_query("mesh", "SOA"), LOOPBACK, timeout=1, port=sidecar.dns_port)
-    except (OSError, dns.exception.Timeout):
-        return False
-    return True
+    assert ask(services.host_port, "/", headers=passed_on).status == 200
 
 
 # --- a whole pod ------------------------------------------------------------------------------------------------------------------

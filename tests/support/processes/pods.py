@@ -170,6 +170,13 @@ class Sidecar:
             said = f"{self.service}'s checks: {self.checks()}; the end of its log:\n{self._process.tail(30)}"
             raise TimeoutError(f"{error}; {said}") from None
 
+    def wait_for_instances(self, service: str, count: int) -> None:
+        """Wait until this sidecar sees exactly `count` ready instances of `service`."""
+        self.wait(
+            lambda: [each["state"] for each in self.instances(service)].count("ready") == count,
+            f"{count} ready instances of {service}",
+        )
+
     def story(self) -> list[str]:
         """Its last words in the log and its counters that are not 0, for a failure's message."""
         counters = (

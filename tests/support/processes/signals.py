@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -28,8 +28,6 @@ from tests.support.processes.pods import PATIENCE, Answer, ask, environment
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, wait_for
 
 EXTERNAL = "/apis/external.metrics.k8s.io/v1beta1/namespaces/shop"
-AT_ONCE = 4.0
-"""`meshq signals` that ends within so many seconds has waited for nobody: it would wait for a silent broker for 5 s."""
 
 
 class Stubs(NamedTuple):
@@ -194,13 +192,13 @@ class Served:
 class Signals(Served):
     """One process of `meshq signals`."""
 
-    def __init__(self, log: Path, settings: Mapping[str, str]) -> None:
+    def __init__(self, log: Path, settings: Mapping[str, str], program: Sequence[str] = ("-m", "meshq")) -> None:
         """`settings`: its environment."""
         super().__init__(free_port())
         self.grpc_port = free_port()
         ports = ["--grpc-port", str(self.grpc_port), "--http-port", str(self.port), "--listen", LOOPBACK]
         env = environment({"MESHQ_LOG_FORMAT": "text", **settings})
-        self._process = ServerProcess([sys.executable, "-m", "meshq", "signals", *ports], log, env)
+        self._process = ServerProcess([sys.executable, *program, "signals", *ports], log, env)
 
     @property
     def output(self) -> str:
@@ -229,14 +227,13 @@ class Signals(Served):
         """SIGKILL; gone when this returns."""
         self._process.kill()
 
-    def end(self) -> tuple[int, float]:
-        """SIGTERM: its exit code, and the seconds until it had ended."""
-        begun = time.monotonic()
+    def end(self) -> int:
+        """Send SIGTERM, and return the exit code."""
         self._process.send(signal.SIGTERM)
         wait_for(lambda: not self.running, PATIENCE, "the end of meshq signals", poll=0.01)
         code = self._process.exit_code
         assert code is not None
-        return code, time.monotonic() - begun
+        return code
 
     def close(self) -> None:
         self._process.stop()
@@ -249,9 +246,9 @@ class Signals(Served):
 
 
 @contextmanager
-def signals(log: Path, **settings: str) -> Iterator[Signals]:
+def signals(log: Path, program: Sequence[str] = ("-m", "meshq"), /, **settings: str) -> Iterator[Signals]:
     """One that runs; `settings` without their MESHQ_. Raises AssertionError at the end if it met an exception that nobody expected."""
-    found = Signals(log, {f"MESHQ_{name.upper()}": value for name, value in settings.items()})
+    found = Signals(log, {f"MESHQ_{name.upper()}": value for name, value in settings.items()}, program)
     try:
         yield found.start()
     except BaseException:

@@ -1,0 +1,74 @@
+"""`meshq-sidecar` exits with 64 and names the setting when it cannot start."""
+
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+
+import pytest
+
+from meshq_sidecar.api.listening import PortTaken
+from tests.support.harness import Harness
+from tests.support.processes.pods import PATIENCE, environment
+from tests.support.servers.processes import LOOPBACK, free_port
+
+VALID = {
+    "MESHQ_SERVICE": "orders",
+    "MESHQ_SERVICE_VERSION": "1.0.0",
+    "MESHQ_BROKER_URL": "amqp://guest:guest@localhost/x",
+    "MESHQ_REGISTRY_URL": "redis://localhost",
+}
+
+
+def startup_error(settings: Mapping[str, str]) -> str:
+    command = [sys.executable, "-m", "meshq_sidecar"]
+    ended = subprocess.run(
+        command, env=environment(settings), capture_output=True, text=True, timeout=PATIENCE, check=False
+    )
+    assert ended.returncode == 64, ended.stderr
+    assert "Traceback" not in ended.stderr
+    return ended.stderr
+
+
+def test_all_invalid_settings_are_reported_at_once() -> None:
+    invalid = {
+        "MESHQ_SERVICE": "Orders!",
+        "MESHQ_BROKER_URL": "http://ada:s3cret@broker/",
+        "MESHQ_PORT": "70000",
+        "MESHQ_APP_TIMEOUT": "1 fortnight",
+        "MESHQ_INTERCEPT": "8081",
+        "MESHQ_APP_CONCURENCY": "3",
+        "MESHQ_MAX_BODY": "1GiB",
+        "MESHQ_TLS_KEY": "/nowhere/key.pem",
+    }
+    error = startup_error(invalid)
+    for name in (*invalid, "MESHQ_SERVICE_VERSION", "MESHQ_REGISTRY_URL"):
+        assert f"{name}: " in error
+    assert "MESHQ_APP_CONCURRENCY" in error, "it suggests the right spelling"
+    assert "s3cret" not in error
+
+
+@pytest.mark.parametrize("url", ["amqp://ada:s3cret/x@broker/", "amqp://ada:s3cret@broker:99999/"])
+def test_invalid_broker_url_is_reported_without_its_password(url: str) -> None:
+    error = startup_error({**VALID, "MESHQ_BROKER_URL": url})
+    assert "URL" in error
+    assert "s3cret" not in error
+
+
+def test_port_in_use_ends_the_process() -> None:
+    with socket.create_server((LOOPBACK, 0)) as taken:
+        port = str(taken.getsockname()[1])
+        free = {f"MESHQ_{name}": str(free_port()) for name in ("PORT", "ADMIN_PORT")}
+        error = startup_error({**VALID, **free, "MESHQ_DNS_PORT": port})
+    assert port in error
+    assert "MESHQ_DNS_PORT" in error
+
+
+@pytest.mark.parametrize("setting", ["MESHQ_PORT", "MESHQ_ADMIN_PORT", "MESHQ_INTERCEPT", "MESHQ_HOST_PORTS"])
+async def test_port_in_use_is_reported_with_its_setting(harness: Harness, setting: str) -> None:
+    other = await harness.start_client("shop")
+    port = other.admin_port if setting == "MESHQ_ADMIN_PORT" else other.port
+    pod = harness.create("orders", **{setting: f"{port}=billing" if setting == "MESHQ_INTERCEPT" else str(port)})
+    with pytest.raises(PortTaken, match=setting) as error:
+        await pod.start()
+    assert str(port) in str(error.value)

@@ -1,0 +1,333 @@
+"""The operator's commands against a running mesh: route, pause, drain, retire, dead, trace, tap, call and publish."""
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.harness import Harness, Pod
+
+
+async def run(harness: Harness, command: str, *more: str, stdin: str = "") -> str:
+    """Run a command that must succeed, wait until the sidecars have seen its effect, and return its output."""
+    result = await harness.cli(*command.split(), *more, stdin=stdin)
+    assert result.code == 0, result
+    await harness.sync()
+    return result.out
+
+
+async def run_json(harness: Harness, command: str, *more: str) -> Any:
+    return json.loads(await run(harness, command, *more, "-o", "json"))
+
+
+async def start_orders(harness: Harness, version: str = "2.1.0", status: int = 200, **settings: str) -> Pod:
+    orders = await harness.start("orders", version, **settings)
+    orders.app.respond_with(status, b"from orders")
+    return orders
+
+
+async def serving_majors(caller: Pod, address: str = "orders", calls: int = 5) -> set[str]:
+    return {(await caller.call(address)).headers["Meshq-Served-By"].split("/")[1][0] for _ in range(calls)}
+
+
+# --- route ------------------------------------------------------------------------------------------------------------
+
+
+async def test_route_set_and_clear_change_the_version_that_serves_calls(harness: Harness) -> None:
+    await start_orders(harness, "2.0.0")
+    await start_orders(harness, "1.4.0")
+    shop = await harness.start_client("shop")
+    assert await serving_majors(shop) == {"2"}
+
+    assert await run(harness, "route set orders --current 1") == "current: not set -> 1\n"
+    assert await serving_majors(shop) == {"1"}
+    assert {each["name"]: each.get("current") for each in await run_json(harness, "services")} == {
+        "orders": 1,
+        "shop": None,
+    }
+    await run(harness, "route clear orders")
+    assert await serving_majors(shop) == {"2"}
+
+    changes = await run(harness, "route set orders --weight 1=100 --weight 2=0")
+    assert changes.splitlines()[0] == "weights: not set -> {1: 100, 2: 0}"
+    assert await serving_majors(shop) == {"1"}
+    assert await serving_majors(shop, "orders@2") == {"2"}
+    await run(harness, "route set orders --weight 1=50 --weight 2=50")
+    assert await serving_majors(shop, calls=20) == {"1", "2"}
+
+
+async def test_route_show_prints_a_file_that_route_set_accepts(harness: Harness) -> None:
+    await start_orders(harness, "1.4.0")
+    await start_orders(harness, "2.0.0")
+    await run(harness, "route set orders --weight 1=30 --weight 2=70")
+    file = await run(harness, "route show orders")
+    assert await run_json(harness, "route show") == [await run_json(harness, "route show orders")]
+
+    await run(harness, "route clear orders")
+    await run(harness, "route set orders --file -", stdin=file)
+    assert (await run_json(harness, "route show orders"))["weights"] == {"1": 30, "2": 70}
+
+
+# --- pause, resume and drain ------------------------------------------------------------------------------------------
+
+
+async def test_pause_holds_calls_until_resume(harness: Harness) -> None:
+    orders, shop = await start_orders(harness), await harness.start_client("shop")
+
+    assert (await run(harness, "pause orders-1 --reason", "new disk")).startswith("orders/orders-1 is paused")
+    await asyncio.sleep(10)
+    (instance,) = await run_json(harness, "instances orders")
+    assert (instance["state"], instance["pause"]["reason"]) == ("paused", "new disk")
+    call = shop.call("orders")
+    await asyncio.sleep(5)
+    assert orders.app.requests == []
+
+    await run(harness, "resume orders-1")
+    assert (await call).status == 200
+
+
+async def test_pause_for_a_duration_ends_by_itself(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    await run(harness, "pause orders-1 --for 30s")
+    await asyncio.sleep(25)
+    assert (await orders.status())["state"] == "paused"
+    await asyncio.sleep(10)
+    assert (await orders.status())["state"] == "ready"
+
+
+async def test_drain_with_wait_returns_when_the_running_call_has_finished(harness: Harness) -> None:
+    orders, shop = await harness.start("orders"), await harness.start_client("shop")
+    orders.app.respond_with(200, after=20)
+    call = shop.call("orders")
+    await asyncio.sleep(10)  # the registry learns of the call with the next lease renewal
+
+    assert await run(harness, "drain orders-1 --wait") == "orders/orders-1 is drained\n"
+    assert call.result().status == 200
+    assert (await orders.status())["state"] == "draining"
+
+
+# --- retire -----------------------------------------------------------------------------------------------------------
+
+
+async def test_retire_names_each_obstacle_and_removes_the_version_once_they_are_gone(harness: Harness) -> None:
+    old = await start_orders(harness, "1.4.0", 404, MESHQ_SUBSCRIBE="settled:payments.settled@1=/on/settled")
+    await start_orders(harness, "2.0.0")
+    shop = await harness.start_client("shop")
+    await shop.send("orders@1")
+    await run(harness, "route set orders --weight 1=10 --weight 2=90")
+    await run(harness, "pause orders-1")
+    await asyncio.sleep(10)
+    await shop.send("orders@1")
+    await asyncio.sleep(60)  # callers report their usage periodically
+
+    refused = await harness.cli("retire", "orders@1", "--force")
+    assert refused.code == 1
+    for obstacle in ("orders-1", "shop", "orders.v1.work", "orders.v1.dead", "subscription settled", "weight 10"):
+        assert obstacle in refused.out
+
+    await run(harness, "resume orders-1")
+    await asyncio.sleep(10)
+    await old.terminate()
+    await run(harness, "route set orders --weight 1=0 --weight 2=100")
+    assert (await harness.cli("retire", "orders@1", "--force")).code == 1, "--force never discards dead letters"
+    assert (await run_json(harness, "dead drop orders.v1"))["done"] == 2
+    await asyncio.sleep(10)
+
+    assert "orders.v1 is retired" in await run(harness, "retire orders@1 --force")
+    assert [name for name in harness.hub.queue_names if name.startswith("meshq.orders.v1.")] == []
+    assert (await harness.cli("retire", "orders@1")).err == "meshq: orders has no v1; it has v2\n"
+    assert await serving_majors(shop) == {"2"}
+
+
+# --- dead -------------------------------------------------------------------------------------------------------------
+
+
+async def test_dead_letter_is_shown_replayed_and_dropped(harness: Harness) -> None:
+    await start_orders(harness, status=404)
+    accepted = await run_json(harness, "call orders /missing --async", "-d", '{"a": 1}', "-H", "X-Extra: yes")
+    assert (accepted["status"], accepted["topic"]) == ("accepted", "orders.v2")
+
+    (letter,) = await run_json(harness, "dead show orders.v2")
+    expected = {"id": accepted["id"], "reason": "rejected", "status": 404, "attempts": 1, "instance": "orders-1"}
+    expected |= {"method": "POST", "path": "/missing", "body": '{"a": 1}', "size": 8, "excerpt": "from orders"}
+    assert letter.items() >= {**expected, "replays": 0}.items()
+    assert ["X-Extra", "yes"] in letter["headers"]
+    (row,) = await run_json(harness, "dead list orders.v2")
+    assert row.items() <= letter.items()
+
+    await asyncio.sleep(10)
+    replayed = await run_json(harness, "dead replay orders.v2", letter["id"])
+    assert (replayed["done"], replayed["kept"]) == (1, 0)
+    (again,) = await run_json(harness, "dead show orders.v2")
+    assert (again["replays"], again["at"] > letter["at"]) == (1, True)
+    assert {row["dead"] for row in await run_json(harness, "queues") if row["topic"] == "orders.v2"} == {1}
+
+    assert (await run_json(harness, "dead drop orders.v2 --reason rejected"))["done"] == 1
+    assert await run_json(harness, "dead list orders.v2") == []
+
+
+async def test_dead_list_prints_a_short_id_that_dead_drop_accepts(harness: Harness) -> None:
+    await start_orders(harness, status=404)
+    await run(harness, "call orders /missing --async")
+
+    heading, row = (line.split() for line in (await run(harness, "dead list")).splitlines())
+    assert heading == ["ID", "TOPIC", "REASON", "STATUS", "TRIES", "AGE", "SIZE", "PATH"]
+    assert row[1:5] == ["orders.v2", "rejected", "404", "1"]
+    assert await run(harness, "dead drop orders.v2", row[0]) == "1 dropped\n"
+
+
+# --- trace and tap ----------------------------------------------------------------------------------------------------
+
+
+async def test_trace_shows_the_steps_of_a_call(harness: Harness) -> None:
+    await start_orders(harness)
+    shop = await harness.start_client("shop")
+    message_id = (await shop.call("orders", "POST /a?secret=1")).headers["Meshq-Message-Id"]
+
+    trace = await run_json(harness, "trace", message_id)
+    assert (trace["id"], trace["request"], trace["state"], trace["silent"]) == (message_id, "POST /a", "done", [])
+    steps = [((step["by"] or "").partition("/")[0], step["step"]) for step in trace["steps"]]
+    assert steps == [("shop", "sent"), ("", "waited"), ("orders", "tried")]
+
+    title, _, heading, *_, last = (await run(harness, "trace", message_id)).splitlines()
+    assert title.endswith("  POST /a to orders.v2")
+    assert heading.split() == ["TIME", "TOOK", "BY", "WHAT"]
+    assert last.startswith("done: orders/2.1.0/")
+
+
+async def test_trace_follows_a_durable_call_through_dead_lettering_and_replay(harness: Harness) -> None:
+    await start_orders(harness, status=404)
+    call_id = await (await harness.start_client("shop")).send("orders")
+    await asyncio.sleep(1)
+
+    trace = await run_json(harness, "trace", call_id[:12])
+    assert (trace["id"], trace["state"]) == (call_id, "dead")
+    assert sorted(step["step"] for step in trace["steps"]) == ["dead", "result", "sent", "tried", "waited"]
+    assert f"`meshq dead replay orders.v2 {call_id[:12]}`" in trace["now"]
+
+    await run(harness, "dead replay orders.v2", call_id)
+    trace = await run_json(harness, "trace", call_id)
+    assert (trace["state"], len(trace["steps"])) == ("dead", 10)
+
+
+async def test_trace_shows_a_delayed_call_as_waiting_and_fails_for_an_unknown_id(harness: Harness) -> None:
+    await start_orders(harness)
+    call_id = await (await harness.start_client("shop")).send("orders", headers={"Meshq-Delay": "1h"})
+
+    trace = await run_json(harness, "trace", call_id)
+    assert (trace["state"], trace["now"].startswith("held back until")) == ("waiting", True)
+    unknown = await harness.cli("trace", "f" * 32)
+    assert (unknown.code, "ffff" in unknown.err) == (1, True)
+
+
+@pytest.mark.parametrize("payload", [True, False])
+async def test_tap_includes_redacted_payloads_only_on_request(harness: Harness, payload: bool) -> None:
+    await start_orders(harness)
+    shop = await harness.start_client("shop")
+    tap = "GET /v1/tap?tap=a&of=orders@2" + "&payload=true" * payload
+    await harness.control(tap)
+    await shop.call("orders", "POST /a", body=b"x", headers={"Authorization": "Bearer 0123456789"})
+
+    (message,) = (await harness.control(tap)).json()["messages"]
+    assert (message["from"], message["to"], message["code"], message["then"]) == ("shop", "orders.v2", 200, "answered")
+    if payload:
+        assert message["payload"]["request"]["body"] == "x"
+        assert ["Authorization", "[redacted]"] in message["payload"]["request"]["headers"]
+    else:
+        assert message["payload"] is None
+
+
+async def test_tap_prints_matching_messages_up_to_its_limit(harness: Harness) -> None:
+    orders, shop = await start_orders(harness), await harness.start_client("shop")
+    orders.app.handler = lambda request: request.respond(int(request.target[1:]))
+
+    async def traffic() -> None:
+        for status in (404, 200, 200):
+            await asyncio.sleep(3)
+            await shop.call("orders", f"POST /{status}")
+
+    harness.spawn(traffic())
+    (line,) = (await run(harness, "tap orders --status 200 --limit 1")).splitlines()
+    assert "shop → orders.v2  POST /200" in line
+
+
+# --- call and publish -------------------------------------------------------------------------------------------------
+
+
+async def test_call_prints_the_response_body(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    result = await harness.cli("call", "orders@^2.1", "/list?x=1", "-H", "X-Extra: yes")
+
+    assert (result.code, result.out.strip(), result.err) == (0, "from orders", "")
+    (request,) = orders.app.requests
+    assert (request.method, request.target, request.headers["X-Extra"]) == ("GET", "/list?x=1", "yes")
+    assert request.headers["Meshq-Caller"] == "meshq-control"
+
+    with_head = await harness.cli("call", "orders", "/", "-i")
+    assert with_head.err.startswith("HTTP 200\n")
+    assert "Meshq-Served-By: orders/2.1.0/" in with_head.err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "method", "body", "content_type"),
+    [
+        (["-d", '{"a": 1}'], "POST", b'{"a": 1}', "application/json"),
+        (["-d", "a=1&b=2"], "POST", b"a=1&b=2", "application/x-www-form-urlencoded"),
+        (["-d", "@-"], "POST", b"[1]\n", "application/json"),
+        (["-d", "@FILE"], "POST", b"from a file\n", "application/x-www-form-urlencoded"),
+        (["-X", "PUT", "-d", "x", "-H", "content-type: text/plain"], "PUT", b"x", "text/plain"),
+    ],
+)
+async def test_call_sends_a_body_with_a_content_type(
+    harness: Harness, tmp_path: Path, arguments: list[str], method: str, body: bytes, content_type: str
+) -> None:
+    orders, file = await start_orders(harness), tmp_path / "body.txt"
+    file.write_text("from a file\n")
+    await run(harness, "call orders /", *(each.replace("FILE", str(file)) for each in arguments), stdin="[1]\n")
+
+    (request,) = orders.app.requests
+    assert (request.method, request.body, request.headers["Content-Type"]) == (method, body, content_type)
+
+
+async def test_call_exits_with_1_and_prints_the_body_of_an_application_error(harness: Harness) -> None:
+    await start_orders(harness, status=404)
+    result = await harness.cli("call", "orders", "/")
+    assert (result.code, result.out.strip(), result.err) == (1, "from orders", "meshq: the app answered 404\n")
+
+
+@pytest.mark.parametrize(
+    ("address", "error"), [("nobody", "unknown-service"), ("orders@7", "no-such-version"), ("orders", "deadline")]
+)
+async def test_call_reports_a_mesh_error_in_one_line_with_its_code(harness: Harness, address: str, error: str) -> None:
+    (await harness.start("orders")).app.respond_with(200, after=2)
+    result = await harness.cli("call", address, "/", "--timeout", "1s")
+    assert (result.code, result.out, result.err.count("\n")) == (1, "", 1)
+    assert result.err.startswith("meshq: ")
+    assert result.err.endswith(f"({error})\n")
+
+
+async def test_publish_delivers_an_event_and_warns_if_nobody_subscribes(harness: Harness) -> None:
+    shop = await harness.start("shop", MESHQ_SUBSCRIBE="settled:payments.settled=/on/settled")
+
+    result = await harness.cli("publish", "payments.settled", "-d", "typed", "-H", "Ce-Id: 7")
+    assert (result.code, result.err, result.json()["topic"]) == (0, "", "payments.settled.v1")
+    headers = (await shop.app.next_request()).headers
+    assert (headers["Ce-Id"], headers["Ce-Source"], headers["Content-Type"]) == ("7", "/meshq-control", "text/plain")
+
+    unrouted = await harness.cli("publish", "payments.refunded@2", "-o", "table")
+    assert (unrouted.code, unrouted.err) == (0, "meshq: nobody subscribes to it\n")
+    assert unrouted.out.splitlines()[0].split() == ["ID", "STATUS", "TOPIC", "DETAIL"]
+
+
+async def test_publish_exits_with_1_if_an_event_is_refused(harness: Harness) -> None:
+    await harness.start("shop")
+    refused = await harness.cli("publish", "payments.settled", "-H", "Meshq-Delay: soon")
+    assert (refused.code, refused.out, "Meshq-Delay" in refused.err) == (1, "", True)
+
+    batch = await harness.cli(
+        "publish", "x.y", "-d", "[{}, 5]", "-H", "Content-Type: application/cloudevents-batch+json"
+    )
+    assert (batch.code, batch.err.strip()) == (1, "meshq: 1 of 2 events were refused")
+    assert [event["status"] for event in batch.json()["events"]] == ["accepted", "refused"]
