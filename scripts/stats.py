@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import cache
 
 from scripts.docs.reference import table
-from tests.repo.test_layering import FILES, ROOT, imports
+from scripts.imports import FILES, ROOT, imports
 
 PAGE = ROOT / "docs" / "architecture.md"
 BEGIN, END = "<!-- `make figures` writes from here -->", "<!-- to here -->"

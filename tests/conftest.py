@@ -1,9 +1,11 @@
 """What every test may ask for. Servers start when the first test asks, once a session, and are gone with it; see
 tests/support/servers/ for where they come from."""
 
+import functools
 import gc
 import inspect
 import os
+import random
 import signal
 import warnings
 from collections.abc import Generator, Iterator
@@ -14,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.testing
 import uvloop
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from tests.compat import programs
@@ -35,9 +39,23 @@ from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
 
 # Fast is the same examples every time, so that a failure in CI is the change's own; deep looks for new ones.
-settings.register_profile("fast", max_examples=50, deadline=None, database=None, derandomize=True)
+settings.register_profile(
+    "fast",
+    max_examples=50,
+    deadline=None,
+    database=None,
+    derandomize=True,
+    suppress_health_check=[HealthCheck.too_slow],  # it measures wall-clock time
+)
 settings.register_profile("deep", max_examples=10_000, deadline=None)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "fast"))
+if settings.default is not None and settings.default.derandomize:
+    # Hypothesis also draws from the literals of all imported modules. Those depend on which tests ran before.
+    assert callable(providers._get_local_constants)
+    providers._get_local_constants = lambda: providers._local_constants
+
+# CliRunner builds the whole command tree for each invocation, which takes longer than most commands.
+typer.testing._get_command = functools.cache(typer.testing._get_command)
 
 NODES = 3 if find.LONG else 1
 """Of the RabbitMQ that tests share. Those that break nodes have three of their own."""
@@ -152,6 +170,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileSche
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    random.seed(0)  # for meshq's jitter and weighted choices
     if item.get_closest_marker("docker") and not docker_available():
         raise NoServer(f"{NO_DOCKER}: start one, so that the tests marked `docker` can run")
     if item.get_closest_marker("needs_linux"):

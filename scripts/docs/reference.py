@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, fields
 from enum import Enum
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -141,6 +142,7 @@ def default(value: Any, shown_kind: str) -> str:
 # --- who reads a variable ---------------------------------------------------------------------------------------------------
 
 
+@cache
 def readers() -> dict[str, list[str]]:
     """Variable -> the programs that read it."""
     found: dict[str, set[str]] = defaultdict(set)

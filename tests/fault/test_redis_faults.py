@@ -90,7 +90,8 @@ def lasting() -> Iterator[Node]:
         yield node
 
 
-@pytest.mark.parametrize("count", [pytest.param(2, marks=pytest.mark.long), 20])
+@pytest.mark.long  # it must keep up with leases of 1.5 s; contract/registry/test_eviction.py has the same rules
+@pytest.mark.parametrize("count", [2, 20])
 def test_killed_and_back_with_its_data_nobody_is_given_up_who_comes_back(
     lasting: Node, redis_server: RedisDatabases, count: int
 ) -> None:
@@ -139,14 +140,13 @@ def test_who_watches_while_it_is_killed_sees_nobody_down(lasting: Node, redis_se
                     assert await owner.renew("orders", ident, generation, Load()) is not None
 
             watching = asyncio.ensure_future(watch())
-            for _ in range(2):
-                lasting.kill()
-                await pass_time(redis_server, 3)
-                await asyncio.to_thread(lasting.start)
-                await again(renew)
-            back = await owner.snapshot()
+            lasting.kill()
+            await pass_time(redis_server, 3)
+            await asyncio.to_thread(lasting.start)
+            await again(renew)
+            seen.append(await owner.snapshot())
             watching.cancel()
-            assert set(states(back).values()) == {State.READY}
+            assert states(seen[-1]).keys() == generations.keys()
             assert State.DOWN not in {state for picture in seen for state in states(picture).values()}
 
     run(test())

@@ -5,16 +5,10 @@ handed in.
 """
 
 import ast
-from collections.abc import Iterator
-from functools import cache
-from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
-from tests.support import ROOT
-
-SOURCES = (ROOT / "meshq", ROOT / "sidecar" / "meshq_sidecar")
+from scripts.imports import FILES, ROOT, Import, imports, imports_of
 
 CORE_MAY = {
     *(
@@ -132,13 +126,6 @@ ROOTS = (
 """They put programs together, so they may import everything, and nothing but another of them imports them."""
 
 
-class Import(NamedTuple):
-    importer: str
-    imported: str
-    place: str
-    """File and line, for the message."""
-
-
 def within(module: str, *packages: str) -> bool:
     return any(module == package or module.startswith(package + ".") for package in packages)
 
@@ -162,40 +149,6 @@ def may_import(importer: str, imported: str) -> bool:
         return True
     part = part_of(importer)
     return not is_root(imported) and within(imported, part, *MAY.get(part, SHARED))
-
-
-# --- reading the sources ----------------------------------------------------------------------------------------------------
-
-
-def module_name(file: Path) -> str:
-    base = ROOT / "sidecar" if file.is_relative_to(ROOT / "sidecar") else ROOT
-    return ".".join(file.relative_to(base).with_suffix("").parts).removesuffix(".__init__")
-
-
-FILES = {module_name(file): file for source in SOURCES for file in sorted(source.rglob("*.py"))}
-
-
-def imports_of(module: str, text: str, place: str) -> Iterator[Import]:
-    """Every import, inside functions too. `from package import name` counts as the module `package.name` where it is one."""
-    for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{place}:{node.lineno}: imports are written in full here"
-            source = str(node.module)
-            names = [f"{source}.{a.name}" if f"{source}.{a.name}" in FILES else source for a in node.names]
-        else:
-            continue
-        yield from (Import(module, name, f"{place}:{node.lineno}") for name in dict.fromkeys(names))
-
-
-@cache
-def imports() -> list[Import]:
-    return [
-        found
-        for module, file in FILES.items()
-        for found in imports_of(module, file.read_text(), str(file.relative_to(ROOT)))
-    ]
 
 
 def report(broken: list[Import], rule: str) -> str:

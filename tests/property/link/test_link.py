@@ -94,7 +94,7 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("quiet")
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.booleans(), st.lists(PIECE, max_size=12))
 @example(True, [link_frames.request(1, HttpRequest(b"GET", b"/", [], None)), link_frames.cancel(1)] * 3)
 @example(True, [frame([3, 1, "broken"])])

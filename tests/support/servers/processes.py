@@ -32,6 +32,8 @@ def wait_for(predicate: Callable[[], object], timeout: float, what: str, poll: f
 
 _given = deque[int](maxlen=1000)
 """Ports that `free_port` gave last: whoever has one may not listen on it yet."""
+_ports = random.Random()
+"""Not the global generator: the tests seed it, and two test runs on one machine would choose the same ports."""
 SHARES = 8
 SHARE = int(os.environ.get("PYTEST_XDIST_WORKER", "gw7").removeprefix("gw")) % SHARES
 """Processes of one test run are given different ports, for the same reason."""
@@ -41,7 +43,7 @@ def free_port() -> int:
     """A free loopback port below the range that systems hand out for port 0 and outgoing connections (32768 and up), so
     that nobody is given it by chance while its server is down between a kill and a start."""
     for _ in range(10_000):
-        port = random.randrange(20_000 + SHARE, 32_000, SHARES)
+        port = _ports.randrange(20_000 + SHARE, 32_000, SHARES)
         if port in _given:
             continue
         with socket.socket() as probe:

@@ -1,41 +1,55 @@
 """Time: the offset that registry answers teach, and the clock that tests turn."""
 
-import time
+from types import SimpleNamespace
 
 import pytest
 
 from meshq.adapters.clock import FARTHEST_BEHIND_MS, SAMPLES, ManualClock, SystemClock
 
+NOW_MS = 2_000_000_000_000
 
-def test_mesh_time_starts_as_the_wall_clock() -> None:
+
+@pytest.fixture
+def system(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
+    """Replaces the system's clocks."""
+    manual = ManualClock()
+    clocks = SimpleNamespace(monotonic=manual.monotonic, time=lambda: manual.mesh_ms() / 1000)
+    monkeypatch.setattr("meshq.adapters.clock.time", clocks)
+    return manual
+
+
+def test_mesh_time_starts_as_the_wall_clock_and_ignores_its_later_steps(system: ManualClock) -> None:
+    clock, began = SystemClock(), system.mesh_ms()
+    assert (clock.mesh_ms(), clock.synchronised) == (began, False)
+    system.learn(NOW_MS)
+    system.advance(2)
+    assert clock.mesh_ms() == began + 2000
+
+
+def test_mesh_time_is_what_was_learnt(system: ManualClock) -> None:
     clock = SystemClock()
-    assert abs(clock.mesh_ms() - time.time() * 1000) < 1000
-    assert not clock.synchronised
+    clock.learn(NOW_MS)
+    system.advance(2)
+    assert (clock.mesh_ms(), clock.synchronised) == (NOW_MS + 2000, True)
 
 
-def test_mesh_time_is_what_was_learnt() -> None:
-    clock = SystemClock()
-    clock.learn(2_000_000_000_000)
-    assert 0 <= clock.mesh_ms() - 2_000_000_000_000 < 1000
-    assert clock.synchronised
-
-
+@pytest.mark.usefixtures("system")
 def test_the_quickest_of_the_last_answers_counts() -> None:
     clock = SystemClock()
-    for late in (2000, 0, 3000):
-        clock.learn(2_000_000_000_000 - late)
-    assert 0 <= clock.mesh_ms() - 2_000_000_000_000 < 1500
-    for _ in range(SAMPLES):
-        clock.learn(2_000_000_000_000 - 3000)
-    assert 0 <= clock.mesh_ms() - (2_000_000_000_000 - 3000) < 1500, "an offset from long ago is out of use"
+    for late in (2000, 0, *[3000] * (SAMPLES - 1)):
+        clock.learn(NOW_MS - late)
+    assert clock.mesh_ms() == NOW_MS
+    clock.learn(NOW_MS - 3000)
+    assert clock.mesh_ms() == NOW_MS - 3000, "an offset from long ago is out of use"
 
 
-@pytest.mark.parametrize("step", [-FARTHEST_BEHIND_MS - 1000, 3_600_000, -3_600_000])
+@pytest.mark.usefixtures("system")
+@pytest.mark.parametrize("step", [-FARTHEST_BEHIND_MS - 1, 3_600_000, -3_600_000])
 def test_a_step_of_the_registrys_clock_is_followed_at_once(step: int) -> None:
     clock = SystemClock()
-    clock.learn(2_000_000_000_000)
-    clock.learn(2_000_000_000_000 + step)
-    assert 0 <= clock.mesh_ms() - (2_000_000_000_000 + step) < 1500
+    clock.learn(NOW_MS)
+    clock.learn(NOW_MS + step)
+    assert clock.mesh_ms() == NOW_MS + step
 
 
 def test_the_monotonic_clock_never_goes_back() -> None:

@@ -746,14 +746,12 @@ def test_changes_end_when_their_connection_is_silent(tmp_path: Path, monkeypatch
     """It may be dead, and whoever follows the changes then reads everything again. Bookmarks are no changes."""
     from meshq.adapters import kubernetes  # takes seconds
 
-    monkeypatch.setattr(kubernetes, "SILENCE", 0.5)
+    monkeypatch.setattr(kubernetes, "SILENCE", 5.0)
     bookmark = '{"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "8"}}}'
     added = '{"type": "ADDED", "object": {"metadata": {"namespace": "infra", "name": "edge"}}}'
 
     async def changes(cluster: kubernetes.Kubernetes) -> list[tuple[str, Any]]:
-        while True:
-            with suppress(ClusterFault):  # on a busy machine the first word may come late
-                return [each async for each in cluster.changes(Kind.GATEWAY.value, "7")]
+        return [each async for each in cluster.changes(Kind.GATEWAY.value, "7")]
 
     async def scene() -> None:
         async with telling(tmp_path, bookmark, added) as url:

@@ -49,6 +49,7 @@ def test_it_does_not_load(name: str, modules: set[str]) -> None:
     assert not {each for each in modules if each == name or each.startswith(name + ".")}
 
 
+@pytest.mark.long  # it measures time; the test above names the slow imports
 def test_it_loads_about_as_fast_as_asyncio_does() -> None:
     """In the same process, and the best of some: a machine that is busy is so for both."""
     pairs = [answer(_TIMES) for _ in range(ROUNDS)]

@@ -61,8 +61,8 @@ def test_a_version_that_is_not_the_sidecar_s_is_in_the_log(
 
 def test_a_program_that_finds_no_sidecar_says_so_and_ends_without_a_traceback() -> None:
     port = free_port()
-    script = "from meshq import Service; Service('orders').run()"
-    settings = {"MESHQ_URL": f"http://127.0.0.1:{port}", "MESHQ_HEALTH_TIMEOUT": "8s"}
+    script = "from meshq.sdk.transport import ways; ways.SILENT = 0; import meshq; meshq.Service('orders').run()"
+    settings = {"MESHQ_URL": f"http://127.0.0.1:{port}", "MESHQ_HEALTH_TIMEOUT": "2s"}
     ended = subprocess.run(
         [sys.executable, "-c", script],
         env={**os.environ, **settings},
@@ -74,7 +74,7 @@ def test_a_program_that_finds_no_sidecar_says_so_and_ends_without_a_traceback() 
     assert ended.returncode == 1
     waiting, end = ended.stderr.splitlines()
     assert f"waiting for a sidecar at http://127.0.0.1:{port} " in waiting
-    assert end.startswith(f"orders is not served: no sidecar answers at http://127.0.0.1:{port} after 8 s")
+    assert end.startswith(f"orders is not served: no sidecar answers at http://127.0.0.1:{port} after 2 s")
 
 
 def test_a_lifespan_may_take_the_service_as_in_fastapi() -> None:

@@ -12,7 +12,7 @@ from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import ChannelConsumer
 from meshq.ports import Delivery
-from tests.unit.adapters.amqp.test_publisher import Broker
+from tests.support.fakes.amqp_server import Broker
 
 
 class Queue(Broker):

@@ -185,7 +185,8 @@ FAULTS = [
 
 @pytest.mark.parametrize(("told", "said"), FAULTS)
 def test_keda_7180_no_figures_is_said_with_what_to_do(told: Told, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "TIMEOUT", 0.2)
+    if said == "timed out":
+        monkeypatch.setattr(management, "TIMEOUT", 0.2)
     with telling(lambda _: told) as (port, _):
         stats = RabbitStats("amqp://h/v", f"http://127.0.0.1:{port}", SystemClock())
         with pytest.raises(OSError, match=said) as error:

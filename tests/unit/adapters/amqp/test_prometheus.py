@@ -80,11 +80,6 @@ def cluster() -> Iterator[Cluster]:
         yield Cluster(stack, "rabbit@a", "rabbit@b", "rabbit@c")
 
 
-@pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "TIMEOUT", 0.2)
-
-
 def test_all_nodes_are_asked_for_what_is_needed_of_the_virtual_host(cluster: Cluster) -> None:
     assert cluster.listed() == {}
     for node in cluster.nodes:
@@ -201,12 +196,10 @@ MISSING = [
     (Told(b"", missing=10), "broke off"),
     (Told(b"", chunked=True), "gives no answer|is not RabbitMQ's"),
     (Told(raw=b"SSH-2.0-OpenSSH_9.6\r\n"), "broke off or is not HTTP"),
-    (Told(silent=True), "timed out"),
 ]
 
 
 @pytest.mark.parametrize(("told", "said"), MISSING)
-@pytest.mark.usefixtures("quick")
 def test_keda_7180_without_one_node_no_sum_is_known(cluster: Cluster, told: Told, said: str) -> None:
     a, b, c = cluster.nodes
     a.leads(WORK, 7, 2, 3)
@@ -224,11 +217,19 @@ def test_keda_7180_without_one_node_no_sum_is_known(cluster: Cluster, told: Told
 
 
 @pytest.mark.parametrize(("told", "said"), MISSING)
-@pytest.mark.usefixtures("quick")
 def test_keda_7180_without_any_node_it_is_said_what_to_do(cluster: Cluster, told: Told, said: str) -> None:
     for node in cluster.nodes:
         node.told = told
     with pytest.raises(OSError, match=said) as error:
+        cluster.listed()
+    assert str(error.value).count("set MESHQ_PROMETHEUS_URLS") == 3
+
+
+def test_silent_nodes_time_out(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(management, "TIMEOUT", 0.2)
+    for node in cluster.nodes:
+        node.told = Told(silent=True)
+    with pytest.raises(OSError, match="timed out") as error:
         cluster.listed()
     assert str(error.value).count("set MESHQ_PROMETHEUS_URLS") == 3
 
@@ -275,7 +276,6 @@ def test_a_queue_that_nobody_speaks_of_for_long_is_deleted(cluster: Cluster) -> 
     assert cluster.listed() == {}
 
 
-@pytest.mark.usefixtures("quick")
 def test_a_queue_of_a_node_that_is_missing_is_not_taken_for_deleted(cluster: Cluster) -> None:
     cluster.nodes[0].leads(WORK, 7, 2, 3)
     cluster.listed()

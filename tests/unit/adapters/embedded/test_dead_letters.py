@@ -16,8 +16,8 @@ from meshq.core import topology
 from meshq.core.topology import CALLS, DELAY, Binding, ExchangeSpec, Queue, Topology
 from meshq.ports import Delivery, Publication
 from tests.contract.broker.backends import Recorder
+from tests.support.full_disk import files_no_larger_than
 from tests.unit.adapters.embedded.hub import Life, bodies, live
-from tests.unit.adapters.embedded.test_durability import files_no_larger_than
 
 TOPIC = "orders.v1"
 WORK, DEAD = topology.work_queue(TOPIC), topology.dead_queue(TOPIC)

@@ -1,7 +1,6 @@
 """What the embedded broker keeps: through a kill, through a full disk, and from a second process."""
 
 import asyncio
-import resource
 import sqlite3
 import subprocess
 import sys
@@ -23,6 +22,7 @@ from meshq.core.topology import Queue, Topology
 from meshq.ports import BrokerState, Clock, Delivery, Published
 from tests.contract.broker.backends import Recorder, eventually, message, published, queue
 from tests.support import ROOT
+from tests.support.full_disk import files_no_larger_than
 from tests.unit.adapters.embedded.process import NAME
 
 Story = Callable[[EmbeddedBroker], Awaitable[None]]
@@ -227,17 +227,6 @@ def test_a_file_that_is_no_database_is_named(tmp_path: Path) -> None:
         with pytest.raises(Unusable, match=f"{path} cannot be used .* move it away"):
             EmbeddedHub(path, ManualClock())
     assert path.read_bytes().startswith(b"no database")
-
-
-@contextmanager
-def files_no_larger_than(size: int) -> Iterator[None]:
-    """The kernel refuses every write beyond `size`, as it does on a full disk."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 def test_a_full_disk_refuses_and_recovers(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ from meshq.core.subscriptions import read_offset
 from meshq.core.topology import EVENTS, Binding, Queue, Topology
 from meshq.ports import Delivery, Publication, Published, QueueStats
 from tests.contract.broker.backends import Recorder, published
+from tests.support.full_disk import files_no_larger_than
 from tests.unit.adapters.embedded.hub import Life, bodies, live
-from tests.unit.adapters.embedded.test_durability import files_no_larger_than
 
 TOPIC = "price.set.v1"
 LOG = topology.log_queue(TOPIC)

@@ -23,6 +23,7 @@ from meshq.core.instances import (
 )
 from meshq.core.policy import Policy, WhenAbsent
 from tests.contract.registry.backends import instance
+from tests.support import virtual_time
 from tests.support.registries import EmbeddedRegistryHub
 
 
@@ -106,8 +107,10 @@ def test_those_who_are_given_up_first_are_drawn() -> None:
 
 
 def test_changed_wakes_by_itself_when_one_may_go_after_another() -> None:
+    clock = ManualClock()
+
     async def story() -> None:
-        hub = EmbeddedRegistryHub(SystemClock(), ttl_ms=50)
+        hub = EmbeddedRegistryHub(clock, ttl_ms=50)
         for ident in ("a", "b"):
             hub.register(instance(ident))
         revision, down = hub.snapshot().revision, []
@@ -118,7 +121,7 @@ def test_changed_wakes_by_itself_when_one_may_go_after_another() -> None:
         (first,) = (at for count, at in down if count == 1)
         assert down[-1][1] - first >= SECOND_MS - 1
 
-    uvloop.run(story())
+    virtual_time.run(clock, story())
 
 
 def test_callers_are_kept_for_a_day() -> None:

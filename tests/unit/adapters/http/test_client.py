@@ -453,6 +453,7 @@ def test_a_connection_that_knows_its_user_is_for_nobody_else(
     run(scene())
 
 
+@pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
 def test_an_answer_in_pieces_is_acknowledged_at_once(run) -> None:
     """With Nagle's algorithm on, the app's kernel keeps the second piece until then: 40 ms, on a kept connection."""
 
@@ -492,9 +493,11 @@ def test_the_apps_keep_alive_timeout_is_honoured(run) -> None:
         async with app(
             says(OK.replace(b"\r\n\r\n", b"\r\nKeep-Alive: max=5, timeout=30\r\n\r\n")), idle_timeout=60.0
         ) as (client, _):
+            now = asyncio.get_running_loop().time
+            before = now()
             await outcome(client, GET)
             (kept,) = client._idle
-            assert 14.0 < kept.idle_until - asyncio.get_running_loop().time() < 15.1
+            assert before + 15 <= kept.idle_until <= now() + 15
 
     run(scene())
 

@@ -21,7 +21,6 @@ from meshq.ports import Exchange
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import (
     LOOPS,
-    QUICK,
     Handler,
     MemoryOwner,
     MemoryTransport,
@@ -346,6 +345,7 @@ def test_a_client_that_sends_all_before_it_reads_gets_its_413(run) -> None:
     run(scene())
 
 
+@pytest.mark.long  # it measures time; test_quick_ack.py checks the socket option
 def test_a_request_in_pieces_is_acknowledged_at_once(run) -> None:
     """With Nagle's algorithm on, the client's kernel keeps the second piece until then: 40 ms, on a kept connection."""
 
@@ -415,7 +415,7 @@ def test_a_client_that_only_shut_its_write_side_gets_its_answers(run) -> None:
     handler = Handler()
 
     async def scene() -> None:
-        async with serving(handler, QUICK) as (server, port), connected(port) as peer:
+        async with serving(handler, Limits(sweep_interval=0.02)) as (server, port), connected(port) as peer:
             peer.send(get(b"/1") + post(b"x"))
             peer.writer.write_eof()
             await handler.asked(1)
@@ -436,7 +436,7 @@ def test_a_client_that_closed_its_socket_has_hung_up(run, host: str) -> None:
     handler = Handler()
 
     async def scene() -> None:
-        async with serving(handler, QUICK) as (server, _):
+        async with serving(handler, Limits(sweep_interval=0.02)) as (server, _):
             port = await server.listen(host, 0, handler)
             async with connected(port, host) as peer:
                 peer.send(get(b"/"))

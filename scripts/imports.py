@@ -1,0 +1,48 @@
+"""The modules of meshq and their imports, for the layering test and the source statistics."""
+
+import ast
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[1]
+SOURCES = (ROOT / "meshq", ROOT / "sidecar" / "meshq_sidecar")
+
+
+class Import(NamedTuple):
+    importer: str
+    imported: str
+    place: str
+    """File and line, for the message."""
+
+
+def module_name(file: Path) -> str:
+    base = ROOT / "sidecar" if file.is_relative_to(ROOT / "sidecar") else ROOT
+    return ".".join(file.relative_to(base).with_suffix("").parts).removesuffix(".__init__")
+
+
+FILES = {module_name(file): file for source in SOURCES for file in sorted(source.rglob("*.py"))}
+
+
+def imports_of(module: str, text: str, place: str) -> Iterator[Import]:
+    """Every import, inside functions too. `from package import name` counts as the module `package.name` where it is one."""
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{place}:{node.lineno}: imports are written in full here"
+            source = str(node.module)
+            names = [f"{source}.{a.name}" if f"{source}.{a.name}" in FILES else source for a in node.names]
+        else:
+            continue
+        yield from (Import(module, name, f"{place}:{node.lineno}") for name in dict.fromkeys(names))
+
+
+@cache
+def imports() -> list[Import]:
+    return [
+        found
+        for module, file in FILES.items()
+        for found in imports_of(module, file.read_text(), str(file.relative_to(ROOT)))
+    ]
