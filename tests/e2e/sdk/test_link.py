@@ -107,6 +107,7 @@ def test_an_app_killed_with_messages_in_flight_loses_none(pod: Pod) -> None:
     assert sorted(again) == sorted(f"/n{n}" for n in range(20))
 
 
+@pytest.mark.long  # unit/sidecar/inbound/test_links.py has a link that does not answer pings
 @pytest.mark.parametrize("pod", [EMBEDDED], indirect=True)
 def test_a_frozen_app_is_found_unwell_and_burns_nothing(pod: Pod) -> None:
     app = pod.app()

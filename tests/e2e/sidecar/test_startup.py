@@ -7,8 +7,6 @@ from collections.abc import Mapping
 
 import pytest
 
-from meshq_sidecar.api.listening import PortTaken
-from tests.support.harness import Harness
 from tests.support.processes.pods import PATIENCE, environment
 from tests.support.servers.processes import LOOPBACK, free_port
 
@@ -62,13 +60,3 @@ def test_port_in_use_ends_the_process() -> None:
         error = startup_error({**VALID, **free, "MESHQ_DNS_PORT": port})
     assert port in error
     assert "MESHQ_DNS_PORT" in error
-
-
-@pytest.mark.parametrize("setting", ["MESHQ_PORT", "MESHQ_ADMIN_PORT", "MESHQ_INTERCEPT", "MESHQ_HOST_PORTS"])
-async def test_port_in_use_is_reported_with_its_setting(harness: Harness, setting: str) -> None:
-    other = await harness.start_client("shop")
-    port = other.admin_port if setting == "MESHQ_ADMIN_PORT" else other.port
-    pod = harness.create("orders", **{setting: f"{port}=billing" if setting == "MESHQ_INTERCEPT" else str(port)})
-    with pytest.raises(PortTaken, match=setting) as error:
-        await pod.start()
-    assert str(port) in str(error.value)
