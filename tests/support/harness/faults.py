@@ -25,6 +25,24 @@ Dependency = Literal["broker", "registry", "store", "statistics"]
 
 
 @dataclass(eq=False)
+class HeldPublish:
+    """A publish that has not reached the broker. See `Faults.hold_publishes`."""
+
+    publication: Publication
+    sent_at: float
+    """The event loop's time, in seconds."""
+    _forward: Callable[[], None] = field(repr=False)
+    _done: Callable[[Published], None] = field(repr=False)
+
+    def complete(self, outcome: Published = Published.CONFIRMED) -> None:
+        """Pass the publish on to the broker or, with any other `outcome`, drop it and report that outcome."""
+        if outcome is Published.CONFIRMED:
+            self._forward()
+        else:
+            self._done(outcome)
+
+
+@dataclass(eq=False)
 class Fault:
     """An injected fault. It lasts until `end`, or until the end of its `with` block."""
 
@@ -38,6 +56,8 @@ class Fault:
     hits: int = 0
     """The number of operations affected so far."""
     on_end: list[Callable[[], object]] = field(default_factory=list)
+    held: list[HeldPublish] = field(default_factory=list)
+    """Only for `hold_publishes`, oldest first. The test removes those that it completes."""
 
     def end(self) -> None:
         self.remaining = 0
@@ -91,6 +111,17 @@ class Faults:
         """Let publishes reach the broker, but withhold their confirms until the fault ends."""
         return self._add("confirm", pod, exchange)
 
+    def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> Fault:
+        """Keep publishes in `Fault.held`, so that the test decides their outcomes. The end of the fault sends the rest."""
+        fault = self._add("hold", pod, exchange)
+
+        def forward_rest() -> None:
+            while fault.held:
+                fault.held.pop(0).complete()
+
+        fault.on_end.append(forward_rest)
+        return fault
+
     def block_sends(self, pod: "Pod | None" = None) -> Fault:
         """Apply backpressure to unconfirmed publishes: request-reply calls and their replies."""
         return self._add("send", pod)
@@ -106,6 +137,17 @@ class Faults:
         consumer.subscribe(queue, 1, deliveries.append)
         await self._harness.until(lambda: deliveries)
         consumer.drop("injected crash")
+
+    def report_lost_sends(self, pod: "Pod", message_id: str | None = None) -> None:
+        """Tell the sidecar that a request-reply call, or any recent one, may not have reached its queue.
+
+        RabbitMQ causes this with a nack, or when only the publishing connection is lost. Replies still arrive.
+        """
+        if message_id is None:
+            pod.broker._reply_handler.on_sends_lost()
+            pod.broker.tell_state()
+        else:
+            pod.broker._reply_handler.on_unconfirmed(message_id)
 
     def stall_disk(self) -> Fault:
         """Commit nothing to any spool until the fault ends."""
@@ -245,6 +287,13 @@ class BrokerProxy:
             done(failure.value)
             return
 
+        if self._client.state.publishing and (hold := self._faults.hit("hold", self._pod, publication.exchange)):
+            now = asyncio.get_running_loop().time()
+            hold.held.append(HeldPublish(publication, now, lambda: self._forward(publication, done), done))
+        else:
+            self._forward(publication, done)
+
+    def _forward(self, publication: Publication, done: Callable[[Published], None]) -> None:
         def confirm(outcome: Published) -> None:
             if held := self._faults.hit("confirm", self._pod, publication.exchange):
                 held.on_end.append(lambda: done(outcome))

@@ -171,9 +171,9 @@ class App:
     async def next_requests(self, count: int) -> list[AppRequest]:
         return [await self.next_request() for _ in range(count)]
 
-    async def start(self) -> None:
+    async def start(self, host: str = "127.0.0.1") -> None:
         loop = asyncio.get_running_loop()
-        self._listener = await loop.create_server(lambda: _AppConnection(self._receive), "127.0.0.1", self.port)
+        self._listener = await loop.create_server(lambda: _AppConnection(self._receive), host, self.port)
 
     def stop(self) -> None:
         """Kill the application: reset its connections and refuse new ones until `start`."""

@@ -100,6 +100,11 @@ class Network:
         self._ports.add(port)
         return port
 
+    @property
+    def listening(self) -> set[tuple[str, int]]:
+        """The hosts and ports that accept connections."""
+        return set(self._listeners)
+
     def reset(self, port: int) -> None:
         """Reset every connection that was accepted on `port`."""
         for transport in self._accepted:
