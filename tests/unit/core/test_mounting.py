@@ -1,13 +1,9 @@
-"""An app that is called by a path: what it is told of that, and what its answers say of its own URLs."""
+"""Path-based calls: the prefix that the app receives, and the rewriting of URLs in its responses."""
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.http import Failed, Headers, HttpResponse, Mount, as_the_app_said, lead_back
-from meshq.core.message import Request
-from meshq_sidecar.inbound.local_app import LocalApp
-from meshq_sidecar.inbound.received import Origin, Source
-from tests.support.fakes.doubles import App, Counted
+from meshq.core.http import Mount, as_the_app_said, lead_back
+from tests.support.harness import Harness
 
 PREFIX = b"/v1/call/items"
 HOST = b"localhost:3600"
@@ -66,41 +62,31 @@ def test_so_do_the_paths_of_cookies(cookie: bytes, led: bytes | None) -> None:
     assert lead_back([(b"Set-Cookie", cookie)], MOUNT) == [(b"Set-Cookie", led or cookie)]
 
 
-def asked(headers: Headers, answer: Headers, *, prefix: bytes = b"", host: str = "") -> tuple[Headers, Headers]:
-    """What of a call with `headers` an app gets, without the mesh's own fields, and what comes back of its `answer`."""
-    app, outcomes = App(), list[HttpResponse | Failed]()
-    local = LocalApp(app, ManualClock(), Counted(), 1, 10.0, host=host)
-    request = Request("m1", "GET", b"/a", headers, None, "shop", prefix=prefix)
-    local.ask(request, Source("meshq.items.v1.call", "items.v1"), Origin("shop", proved=True), outcomes.append)
-    (call,) = app.asked
-    call.answer(HttpResponse(302, answer))
-    (outcome,) = outcomes
-    assert isinstance(outcome, HttpResponse)
-    mesh = (b"meshq-", b"idempotency-key")
-    return [field for field in call.request.headers if not field[0].lower().startswith(mesh)], outcome.headers
+@pytest.mark.parametrize(
+    ("target", "host", "prefix", "location"),
+    [
+        ("/v1/call/items/a", "localhost:3600", "/v1/call/items", "/v1/call/items/b"),
+        ("/a", "items.mesh", "/of/another", "/b"),
+    ],
+)
+async def test_only_a_path_based_call_sets_the_prefix_and_rewrites_locations(
+    harness: Harness, target: str, host: str, prefix: str, location: str
+) -> None:
+    items, shop = await harness.start("items"), await harness.start_client("shop")
+    items.app.respond_with(302, headers={"Location": "/b"})
+
+    response = await shop.request(f"GET {target}", headers={"Host": host, "x-forwarded-prefix": "/of/another"})
+
+    headers = items.app.requests[0].headers
+    assert (headers["Host"], headers.get_list("X-Forwarded-Prefix")) == (host, [prefix])
+    assert response.headers["Location"] == location
 
 
-LINK = (b"Location", b"/b")
+async def test_app_host_replaces_the_callers_host_in_both_directions(harness: Harness) -> None:
+    items, shop = await harness.start("items", MESHQ_APP_HOST="shop.example"), await harness.start_client("shop")
+    items.app.respond_with(302, headers={"Location": "http://shop.example/b"})
 
+    response = await shop.call("items", "GET /a", headers={"Host": "localhost:3600"})
 
-def test_the_app_is_told_of_the_prefix() -> None:
-    sent = [(b"Host", HOST), (b"x-forwarded-prefix", b"/of/another"), (b"A", b"b")]
-    got, back = asked(sent, [LINK], prefix=PREFIX)
-    assert sorted(got) == [(b"A", b"b"), (b"Host", HOST), (b"X-Forwarded-Prefix", PREFIX)]
-    assert back == [(b"Location", PREFIX + b"/b")]
-
-
-def test_by_the_other_ways_nothing_is_changed() -> None:
-    sent = [(b"Host", b"items.mesh"), (b"X-Forwarded-Prefix", b"/api"), (b"A", b"b")]
-    assert asked(sent, [LINK]) == (sent, [LINK])
-
-
-def test_an_app_may_have_a_host_of_its_own() -> None:
-    got, back = asked(
-        [(b"A", b"b"), (b"host", HOST)],
-        [(b"Location", b"http://shop.example/b")],
-        prefix=PREFIX,
-        host="shop.example",
-    )
-    assert sorted(got) == [(b"A", b"b"), (b"Host", b"shop.example"), (b"X-Forwarded-Prefix", PREFIX)]
-    assert back == [(b"Location", b"http://localhost:3600/v1/call/items/b")]
+    assert items.app.requests[0].headers.get_list("Host") == ["shop.example"]
+    assert response.headers["Location"] == "http://localhost:3600/v1/call/items/b"

@@ -1,118 +1,106 @@
-"""No more is put on top of too much, as far as is known."""
+"""The backlog limit: calls to a queue that is known to be too long get 429."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 
 import pytest
 
-from meshq.core.errors import Code
-from meshq.core.instances import Snapshot
-from meshq.core.policy import Policy
+from meshq.core.topology import partition_of
 from meshq.messaging import sender
-from meshq.messaging.sender import Backlog
 from meshq.ports import BrokerAway, QueueStats
-from tests.support.fakes.doubles import Pictured, until
+from tests.support.harness import Harness, Pod
+
+ASYNC = {"Meshq-Async": "1"}
+WORK = "meshq.orders.v1.work"
 
 
-class Figures:
-    """A broker that has figures."""
-
-    def __init__(self) -> None:
-        self.ready: dict[str, int | None] = {}
-        self.away = False
-        self.asked: list[list[str]] = []
-
-    async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
-        self.asked.append(list(queues))
-        if self.away:
-            raise BrokerAway("away, says the test")
-        return [QueueStats(queue, ready=self.ready[queue]) for queue in queues if queue in self.ready]
+async def start_pods(harness: Harness) -> tuple[Pod, Pod]:
+    """Start `orders`, paused so that its messages stay queued, and its caller `checkout`."""
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(200)
+    await orders.api("POST /v1/self/pause")
+    return orders, await harness.start_client("checkout")
 
 
-def run(test: Callable[[Backlog, Figures], Awaitable[None]], limits: dict[str, int] | None = None) -> None:
-    figures = Figures()
-    policies = {service: Policy(service, backlog_limit=limit) for service, limit in (limits or {}).items()}
-    asyncio.run(test(Backlog(figures, Pictured(Snapshot(1, {}, policies=policies))), figures))  # type: ignore[arg-type,func-returns-value]
+def fake_statistics(pod: Pod, depths: dict[str, int | None]) -> list[list[str]]:
+    """Make the broker report these queue depths to the pod. Returns the queue names of each poll."""
+    polls = []
+
+    async def stats(queues: Sequence[str]) -> list[QueueStats]:
+        polls.append(list(queues))
+        return [QueueStats(queue, ready=depths[queue]) for queue in queues if queue in depths]
+
+    pod.broker.stats = stats  # type: ignore[attr-defined]
+    return polls
 
 
-def test_at_its_limit_a_queue_takes_no_more() -> None:
-    async def test(full: Backlog, figures: Figures) -> None:
-        figures.ready = {"a": 99_999, "b": 100_000}
-        assert (full("orders", "a"), full("orders", "b")) == (None, None), "not known yet"
-        await full.look()
-        assert full("orders", "a") is None
-        problem = full("orders", "b")
-        assert problem is not None
-        assert (problem.code, "100000" in problem.detail) == (Code.OVERLOADED, True)
-        figures.ready["b"] = 3
-        await full.look()
-        assert full("orders", "b") is None
+@pytest.mark.parametrize(
+    "headers", [{}, ASYNC, {"Meshq-Key": "a"}, ASYNC | {"Meshq-Key": "a"}], ids=["call", "work", "key", "durable key"]
+)
+async def test_queue_at_its_backlog_limit_rejects_calls_until_it_shrinks(
+    harness: Harness, headers: dict[str, str]
+) -> None:
+    orders, checkout = await start_pods(harness)
+    await harness.set_route("orders", backlogLimit=2)
+    for _ in range(2):
+        checkout.call("orders", headers=headers)
+        await asyncio.sleep(2.1)
 
-    run(test)
+    response = await checkout.call("orders", headers=headers)
 
-
-def test_a_service_has_a_limit_of_its_own() -> None:
-    async def test(full: Backlog, figures: Figures) -> None:
-        figures.ready = {"a": 0, "b": 10}
-        for _ in range(2):
-            found = [full("frozen", "a"), full("small", "b"), full("orders", "b")]
-            await full.look()
-        assert [problem is not None for problem in found] == [True, True, False]
-
-    run(test, {"small": 10, "frozen": 0})
+    assert (response.status, response.error, response.headers["Retry-After"]) == (429, "overloaded", "1")
+    assert len(checkout.broker.published) == 2
+    assert partition_of("a") != partition_of("b")
+    await checkout.send("orders", headers={"Meshq-Key": "b"})  # the limit applies to each queue separately
+    await orders.api("POST /v1/self/resume")
+    await asyncio.sleep(2.1)
+    assert (await checkout.call("orders", headers=headers)).error is None
 
 
-@pytest.mark.parametrize("gone", ["figure", "queue", "broker"])
-def test_what_is_not_known_refuses_nobody(gone: str) -> None:
-    async def test(full: Backlog, figures: Figures) -> None:
-        figures.ready = {"a": 200_000}
-        full("orders", "a")
-        await full.look()
-        assert full("orders", "a") is not None
-        if gone == "broker":
-            figures.away = True
-        else:
-            figures.ready = {"a": None} if gone == "figure" else {}
-        await full.look()
-        assert full("orders", "a") is None
+@pytest.mark.parametrize(
+    ("limit", "depth", "status"), [(None, 99_999, 202), (None, 100_000, 429), (0, 0, 429), (200_000, 100_000, 202)]
+)
+async def test_backlog_limit_is_100000_unless_the_route_policy_sets_one(
+    harness: Harness, limit: int | None, depth: int, status: int
+) -> None:
+    _, checkout = await start_pods(harness)
+    await harness.set_route("orders", backlogLimit=limit)
+    fake_statistics(checkout, {WORK: depth})
+    await checkout.send("orders")  # the depth is not known yet
+    await asyncio.sleep(2.1)
 
-    run(test)
+    assert (await checkout.call("orders", headers=ASYNC)).status == status
 
 
-def test_what_is_not_used_is_not_asked_about() -> None:
-    async def test(full: Backlog, figures: Figures) -> None:
-        full("orders", "a")
-        full("orders", "b")
-        for _ in range(6):
-            await full.look()
-            full("orders", "b")
-        await full.look()
-        assert figures.asked[0] == ["a", "b"]
-        assert figures.asked[-1] == ["b"]
+@pytest.mark.parametrize("failure", ["no depth", "no queue", "error", "timeout"])
+async def test_queue_of_unknown_depth_rejects_nothing(harness: Harness, failure: str) -> None:
+    async def fail(_: Sequence[str]) -> None:
+        await asyncio.sleep(3600 if failure == "timeout" else 0)
+        raise BrokerAway("injected")
 
-    run(test)
+    _, checkout = await start_pods(harness)
+    fake_statistics(checkout, {WORK: 200_000})
+    await checkout.send("orders")
+    await asyncio.sleep(2.1)
+    assert (await checkout.call("orders", headers=ASYNC)).status == 429
+
+    fake_statistics(checkout, {WORK: None} if failure == "no depth" else {})
+    if failure in ("error", "timeout"):
+        checkout.broker.stats = fail  # type: ignore[attr-defined]
+    await asyncio.sleep(12.1 if failure == "timeout" else 2.1)
+
+    await checkout.send("orders")
 
 
-def test_queues_asked_about_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_recently_used_queues_are_polled(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "MAX_QUEUES", 2)
+    _, checkout = await start_pods(harness)
+    polls = fake_statistics(checkout, {})
 
-    async def test(full: Backlog, figures: Figures) -> None:
-        for queue in "abc":
-            full("orders", queue)
-        await full.look()
-        assert figures.asked == [["a", "b"]]
+    for headers in ({}, {"Meshq-Key": "a"}, {"Meshq-Key": "b"}):
+        await checkout.send("orders", headers=headers)
+    for _ in range(8):
+        await asyncio.sleep(2)
+        await checkout.send("orders")
 
-    run(test)
-
-
-def test_it_looks_by_itself_when_something_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "LOOK_EVERY", 0.001)
-
-    async def test(full: Backlog, figures: Figures) -> None:
-        figures.ready = {"a": 100_000}
-        async with asyncio.TaskGroup() as group:
-            watching = group.create_task(full.watch())
-            await until(lambda: full("orders", "a"))
-            watching.cancel()
-
-    run(test)
+    assert polls == [[WORK, f"meshq.orders.v1.key.{partition_of('a')}"]] * 6 + [[WORK]] * 2

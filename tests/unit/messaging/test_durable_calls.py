@@ -1,492 +1,234 @@
-"""Durable calls over the embedded broker: accepted with 202, and in the queue of the service that is called."""
+"""Durable calls at the caller's sidecar: the 202 response, ordering keys, delays and `wait`."""
 
 import asyncio
-import json
-from collections.abc import Awaitable, Callable
-from typing import Self
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.core import topology
-from meshq.core.call import Call, Durable
-from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse, header
-from meshq.core.instances import EMPTY, ServiceRecord, Snapshot
-from meshq.core.message import Fault, Message, Request, Response, decode, encode
-from meshq.core.names import parse_version
-from meshq.core.selectors import parse_address
 from meshq.messaging import waited
-from meshq.messaging.calling import Caller
-from meshq.messaging.handover import Handover
-from meshq.messaging.sender import Sender
-from meshq.ports import Delivery, Publication, Published
-from meshq.tasks import Tasks
-from tests.support.fakes.broker import ToldBroker
-from tests.support.fakes.doubles import Counted, caller, settle, until
-
-ORDERS = Snapshot(
-    1,
-    {
-        "orders": ServiceRecord("orders", {1: parse_version("1.0.0")}),
-        "stock": ServiceRecord("stock", {1: parse_version("1.0.0")}),
-    },
-)
-ORDERED, PLAIN = "orders.v1", "stock.v1"
-
-
-def call(address: str = "orders@1", *, durable: Durable | None = None, **more: object) -> Call:
-    made = Call(parse_address(address), "POST", b"/a?b", [(b"X", b"1")], b"body", 30_000, None, False)
-    return made._replace(durable=durable or Durable(), **more)  # type: ignore[arg-type]
-
-
-class World:
-    """A sender called `checkout`; `orders` takes keys, `stock` does not; somebody takes what comes to either."""
-
-    def __init__(self, has_app: bool = True) -> None:
-        self.clock = ManualClock()
-        self.hub = EmbeddedHub(None, self.clock)
-        self.broker = self.hub.connect("checkout")
-        self.others = self.hub.connect("orders")
-        self.metrics = Counted()
-        self.tasks = Tasks()
-        self.picture = ORDERS
-        self.full: Problem | None = None
-        self.looked: list[tuple[str, str]] = []
-        self.accepted: list[tuple[str, str]] = []
-        self.sender = Sender("checkout", "c-1", self.broker, self, self.clock, self.metrics, self._backlog)
-        self.handover = Handover(self.broker, self.clock, self.sender.denials)
-        self.caller = Caller(
-            self.sender,
-            self.handover,
-            self.tasks,
-            accepted=lambda ident, called: self.accepted.append((ident, called)),
-            has_app=has_app,
-        )
-        self.taken: list[tuple[Delivery, Request]] = []
-        self.answers: list[HttpResponse] = []
-
-    async def __aenter__(self) -> Self:
-        await self.broker.open()
-        await self.others.open()
-        await self.others.declare(topology.service(ORDERED, ordered=True) + topology.service(PLAIN))
-        queues = [topology.work_queue(ORDERED), topology.work_queue(PLAIN)]
-        for queue in (*queues, *(topology.key_queue(ORDERED, p) for p in range(topology.PARTITIONS))):
-            self.others.subscribe(queue, 100, self._take)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.tasks.close()
-        await self.hub.close()
-
-    def _backlog(self, service: str, queue: str) -> Problem | None:
-        self.looked.append((service, queue))
-        return self.full
-
-    def _take(self, delivery: Delivery) -> None:
-        (message,) = decode(delivery.body)
-        assert isinstance(message, Request)
-        delivery.ack()
-        self.taken.append((delivery, message))
-
-    def send(self, made: Call | None = None) -> Callable[[], None]:
-        return self.caller.call(made or call(), self.answers.append)
-
-    async def answer(self) -> HttpResponse:
-        await until(lambda: self.answers)
-        return self.answers.pop(0)
-
-    async def arrived(self) -> tuple[Delivery, Request]:
-        await until(lambda: self.taken)
-        return self.taken.pop(0)
-
-    def reply(self, to: str, message: Message, user: str = "orders") -> None:
-        broker = self.others if user == "orders" else self.broker
-        broker.send(Publication(topology.REPLIES, to, encode(message), message.id, "reply"))
-
-
-def run(test: Callable[[World], Awaitable[None]], **options: bool) -> None:
-    async def inside() -> None:
-        async with World(**options) as world:
-            await test(world)
-            await settle()
-            assert not world.answers, "one answer a call"
-            assert len(world.handover) == 0
-
-    asyncio.run(inside())
-
-
-def code(response: HttpResponse) -> str:
-    value = header(response.headers, b"meshq-error")
-    return value.decode() if value is not None else str(response.status)
-
-
-def test_a_durable_call_is_accepted() -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=Durable(callback=b"/done"), priority=8))
-        response = await world.answer()
-        delivery, request = await world.arrived()
-        assert request == Request(
-            request.id, "POST", b"/a?b", [(b"X", b"1")], b"body", "checkout",
-            accepted_ms=world.clock.mesh_ms(), callback=b"/done",
-        )  # fmt: skip
-        assert delivery.queue == "meshq.orders.v1.work"
-        assert (delivery.user_id, delivery.reply_to) == ("checkout", "checkout.results")
-        assert (delivery.message_id, delivery.properties()["priority"]) == (request.id, 8)
-        assert response.status == 202
-        assert response.headers == [
-            (b"Content-Type", b"application/json"),
-            (b"Location", b"/v1/requests/" + request.id.encode()),
-            (b"Preference-Applied", b"respond-async"),
-            (b"Meshq-Message-Id", request.id.encode()),
-        ]
-        assert json.loads(response.body) == {"id": request.id, "status": "accepted", "topic": "orders.v1"}
-        assert world.accepted == [(request.id, "orders")]
-        assert world.metrics.answered == {("orders", "202"): 1}
-
-    run(test)
-
-
-def test_its_deadline_goes_with_it_and_its_timeout_does_not() -> None:
-    async def test(world: World) -> None:
-        deadline = world.clock.mesh_ms() + 60_000
-        world.send(call(deadline_ms=deadline, timeout_ms=5))
-        assert (await world.answer()).status == 202
-        _, request = await world.arrived()
-        assert (request.deadline_ms, request.left_ms) == (deadline, None)
-        world.send(call(deadline_ms=world.clock.mesh_ms()))
-        assert code(await world.answer()) == "deadline"
-        await settle()
-        assert not world.taken
-
-    run(test)
-
-
-def test_a_trace_begins_where_there_is_none() -> None:
-    async def test(world: World) -> None:
-        world.send(call(needs_trace=True))
-        assert (await world.answer()).status == 202
-        _, request = await world.arrived()
-        assert [name for name, _ in request.headers] == [b"X", b"traceparent"]
-
-    run(test)
-
-
-def test_a_selector_travels_with_it() -> None:
-    async def test(world: World) -> None:
-        world.send(call("orders@^1"))
-        assert (await world.answer()).status == 202
-        assert (await world.arrived())[1].selector == "^1"
-
-    run(test)
-
-
-# --- keys and delays --------------------------------------------------------------------------------------------------------------
-
-
-def test_a_key_has_its_queue() -> None:
-    async def test(world: World) -> None:
-        queues = set()
-        for key in ("a", "b", "a"):
-            world.send(call(key=key))
-            assert (await world.answer()).status == 202
-            delivery, request = await world.arrived()
-            assert (request.key, delivery.queue) == (key, topology.key_queue(ORDERED, topology.partition_of(key)))
-            queues.add(delivery.queue)
-        assert len(queues) == 2
-
-    run(test)
-
-
-@pytest.mark.parametrize("delay", [0, 5])
-def test_a_key_to_a_service_that_takes_none(delay: int) -> None:
-    async def test(world: World) -> None:
-        world.send(call("stock", key="a", durable=Durable(delay)))
-        response = await world.answer()
-        assert (code(response), b"MESHQ_ORDERED" in response.body) == ("bad-header", True)
-        assert not world.accepted
-
-    run(test)
-
-
-def test_a_key_to_nobody() -> None:
-    async def test(world: World) -> None:
-        world.send(call("nobody@1", key="a"))
-        assert code(await world.answer()) == "unknown-service"
-        world.send(call("stock@7", key="a"))
-        assert code(await world.answer()) == "no-such-version"
-
-    run(test)
-
-
-@pytest.mark.parametrize("key", ["", "a"])
-def test_a_delay_goes_up_the_ladder(key: str) -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=Durable(delay=5), key=key))
-        assert (await world.answer()).status == 202
-        (figures,) = await world.broker.stats(["meshq.delay.2"])
-        assert figures.ready == 1
-        assert not world.taken
-
-    run(test)
-
-
-def test_which_service_takes_keys_is_asked_once_in_a_while() -> None:
-    async def test(world: World) -> None:
-        for _ in range(3):
-            world.send(call(durable=Durable(delay=5), key="a"))
-        for _ in range(3):
-            assert (await world.answer()).status == 202
-        world.send(call("stock", durable=Durable(delay=5), key="a"))
-        assert code(await world.answer()) == "bad-header"
-        world.send(call("stock", durable=Durable(delay=5), key="a"))
-        assert code(world.answers.pop()) == "bad-header", "at once: it is known"
-        await world.others.declare(topology.service(PLAIN, ordered=True))
-        world.clock.advance(30)
-        world.send(call("stock", durable=Durable(delay=5), key="a"))
-        assert (await world.answer()).status == 202
-
-    run(test)
-
-
-@pytest.mark.parametrize(("key", "setting"), [("", b"MESHQ_DURABLE"), ("a", b"MESHQ_ORDERED")])
-def test_a_delayed_call_to_a_service_for_waited_calls_alone_is_refused_at_once(key: str, setting: bytes) -> None:
-    async def test(world: World) -> None:
-        world.picture = Snapshot(1, {"mail": ServiceRecord("mail", {1: parse_version("1.0.0")})})
-        await world.others.declare(topology.calls("mail.v1"))
-        world.send(call("mail", durable=Durable(delay=5), key=key))
-        response = await world.answer()
-        assert (response.status // 100, setting in response.body) == (4, True)
-
-    run(test)
-
-
-@pytest.mark.parametrize(("address", "expected"), [("nobody@1", "unknown-service"), ("stock@7", "no-such-version")])
-def test_a_delayed_call_to_what_nobody_knows(address: str, expected: str) -> None:
-    async def test(world: World) -> None:
-        world.send(call(address, durable=Durable(delay=5)))
-        assert code(await world.answer()) == expected
-        world.picture = EMPTY
-        world.send(call(address, durable=Durable(delay=5)))
-        assert (await world.answer()).status == 202, "while nothing is known of anybody, a major is believed"
-
-    run(test)
-
-
-# --- refused ----------------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("address", "picture", "expected"),
-    [
-        ("nobody", ORDERS, "unknown-service"),
-        ("nobody@1", ORDERS, "unknown-service"),
-        ("orders@9", ORDERS, "no-such-version"),
-        ("orders@^9", ORDERS, "no-such-version"),
-        ("orders", EMPTY, "unavailable"),
-        ("nobody@1", EMPTY, "unavailable"),
-        ("orders@1", EMPTY, "202"),
-    ],
-)
-def test_what_goes_nowhere(address: str, picture: Snapshot, expected: str) -> None:
-    async def test(world: World) -> None:
-        world.picture = picture
-        world.send(call(address))
-        response = await world.answer()
-        assert code(response) == expected
-        assert header(response.headers, b"meshq-message-id") is not None
-        assert sum(world.metrics.answered.values()) == 1
-
-    run(test)
-
-
-def test_too_much_waits_there_already() -> None:
-    async def test(world: World) -> None:
-        world.full = Problem(Code.OVERLOADED, "too much")
-        world.send()
-        response = await world.answer()
-        assert (code(response), header(response.headers, b"retry-after")) == ("overloaded", b"1")
-        world.send(call(key="a"))
-        assert code(await world.answer()) == "overloaded"
-        partition = topology.partition_of("a")
-        assert world.looked == [("orders", "meshq.orders.v1.work"), ("orders", f"meshq.orders.v1.key.{partition}")]
-
-    run(test)
-
-
-def test_a_callback_needs_an_app() -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=Durable(callback=b"/done")))
-        assert code(await world.answer()) == "bad-header"
-
-    run(test, has_app=False)
-
-
-def test_what_this_service_may_not_send() -> None:
-    async def test(world: World) -> None:
-        later = Durable(delay=5)
-        world.caller.waited.on_refused(topology.CALLS, "orders.v1.work", "no right")
-        world.caller.waited.on_refused(topology.DELAY, topology.delay_key(7, "meshq.stock.v1.work"), "no right")
-        for made, expected in [
-            (call(), "denied"),
-            (call("stock"), "202"),
-            (call(durable=later), "202"),
-            (call("stock", durable=later), "denied"),
-        ]:
-            world.send(made)
-            assert code(await world.answer()) == expected
-
-    run(test)
-
-
-def test_the_broker_is_away_for_a_moment() -> None:
-    async def test(world: World) -> None:
-        world.broker.drop("cut by the test")
-        world.send()
-        assert not world.answers
-        await world.broker.open()
-        assert (await world.answer()).status == 202
-        await world.arrived()
-
-    run(test)
-
-
-def test_a_sender_that_hangs_up_has_still_sent_it() -> None:
-    async def test(world: World) -> None:
-        world.broker.drop("cut by the test")
-        give_up = world.send()
-        give_up()
-        give_up()
-        await world.broker.open()
-        _, request = await world.arrived()
-        assert world.accepted == [(request.id, "orders")]
-        assert world.metrics.answered == {("orders", "hung-up"): 1}
-
-    run(test)
-
-
-# --- for who would wait a while -----------------------------------------------------------------------------------------------------
-
-OK = Response("", 201, [(b"A", b"b")], b"done", "orders/1.0.0/i", 2)
-WAIT = Durable(wait=10)
-SHORT = Durable(wait=1)
-
-
-def test_an_answer_in_time_is_the_answer() -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=WAIT))
-        delivery, request = await world.arrived()
-        assert (request.answer_to, delivery.reply_to) == (world.broker.reply_to, "checkout.results")
-        await settle()
-        assert not world.answers
-        world.reply(request.answer_to, OK._replace(id=request.id))
-        response = await world.answer()
-        assert (response.status, response.body) == (201, b"done")
-        assert response.headers == [
-            (b"A", b"b"),
-            (b"Meshq-Attempt", b"2"),
-            (b"Meshq-Served-By", b"orders/1.0.0/i"),
-            (b"Meshq-Request-Status", b"done"),
-            (b"Preference-Applied", b"respond-async, wait=10"),
-            (b"Meshq-Message-Id", request.id.encode()),
-        ]
-        assert world.accepted == [(request.id, "orders")]
-        assert world.metrics.answered == {("orders", "201"): 1}
-        world.clock.advance(10)
-
-    run(test)
-
-
-@pytest.mark.parametrize(
-    ("result", "status", "error"),
-    [
-        (OK._replace(status=500, failed="attempts"), 500, None),
-        (Fault("", Code.DEADLINE, "too late", False, "orders/1.0.0/i", "deadline"), 504, b"deadline"),
-    ],
-)
-def test_a_dead_one_is_answered_as_it_would_be_when_asked_for(
-    result: Response | Fault, status: int, error: bytes | None
+from meshq.ports import Published
+from tests.support.harness import Harness, Pod
+
+ASYNC = {"Meshq-Async": "1"}
+DELAYED = ASYNC | {"Meshq-Delay": "5s"}
+WAIT = {"Prefer": "respond-async, wait=10"}
+
+
+async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    """Start `orders` with these settings, and its caller `checkout`."""
+    return await harness.start("orders", **settings), await harness.start_client("checkout")
+
+
+async def test_durable_call_is_accepted_with_202_and_a_status_url(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+
+    response = await checkout.call("orders", "POST /a?b", headers=ASYNC | {"X": "1"}, body=b"body")
+
+    request = await orders.app.next_request()
+    assert (request.method, request.target, request.headers["X"], request.body) == ("POST", "/a?b", "1", b"body")
+    assert (response.status, response.json()) == (202, {"id": request.id, "status": "accepted", "topic": "orders.v1"})
+    expected = {"location": f"/v1/requests/{request.id}", "preference-applied": "respond-async"}
+    expected |= {"content-type": "application/json", "meshq-message-id": request.id}
+    assert dict(response.headers).items() >= expected.items()
+    assert await harness.depth("meshq.orders.v1.work") == (0, 1)
+    assert await checkout.metric("meshq_outbound_requests_total", service="orders", code="202") == 1
+
+
+async def test_durable_call_keeps_its_deadline_but_not_its_timeout(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    orders.app.respond_with(200)
+    await orders.api("POST /v1/self/pause")
+
+    await checkout.send("orders", "POST /timeout", headers={"Meshq-Timeout": "1s"})
+    await checkout.send("orders", "POST /expired", headers={"Meshq-Deadline": str(harness.now_ms + 4000)})
+    await checkout.send("orders", "POST /in-time", headers={"Meshq-Deadline": str(harness.now_ms + 9000)})
+    await asyncio.sleep(5)
+    await orders.api("POST /v1/self/resume")
+    await asyncio.sleep(1)
+
+    assert [request.target for request in orders.app.requests] == ["/timeout", "/in-time"]
+
+
+async def test_durable_call_goes_to_the_partition_of_its_ordering_key(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_ORDERED="1")
+
+    for key in "aba":
+        await checkout.send("orders", headers={"Meshq-Key": key})
+
+    depths = [await harness.depth(f"meshq.orders.v1.key.{topology.partition_of(key)}") for key in "ab"]
+    assert [sum(depth) for depth in depths] == [2, 1]
+    assert len(orders.app.requests) == 2
+
+
+@pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])
+async def test_delayed_call_is_delivered_after_its_delay(harness: Harness, key: dict[str, str]) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_ORDERED="1")
+    began = harness.now
+
+    responses = await asyncio.gather(*(checkout.call("orders", headers=DELAYED | key) for _ in range(2)))
+
+    assert ([response.status for response in responses], harness.now) == ([202, 202], began)
+    assert (await orders.app.next_request()).received_at - began == pytest.approx(5, abs=0.1)
+
+
+async def test_missing_queue_for_delayed_calls_is_cached_for_30_s(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    headers = DELAYED | {"Meshq-Key": "a"}
+    assert (await checkout.call("orders", headers=headers)).error == "bad-header"
+    expiry = harness.now + 30
+    await harness.start("orders", MESHQ_ORDERED="1")
+
+    await asyncio.sleep(expiry - 0.1 - harness.now)
+    assert (await checkout.call("orders", headers=headers)).error == "bad-header"
+    await asyncio.sleep(0.2)
+    assert (await checkout.call("orders", headers=headers)).status == 202
+
+
+@pytest.mark.parametrize("headers", [ASYNC, DELAYED])
+async def test_durable_call_to_a_service_without_durable_queues_is_rejected(
+    harness: Harness, headers: dict[str, str]
 ) -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=WAIT))
-        _, request = await world.arrived()
-        world.reply(request.answer_to, result._replace(id=request.id))
-        response = await world.answer()
-        assert (response.status, header(response.headers, b"meshq-error")) == (status, error)
-        assert header(response.headers, b"meshq-request-status") == b"failed"
-        assert header(response.headers, b"meshq-request-reason") == result.failed.encode()
+    _, checkout = await start_pods(harness, MESHQ_DURABLE="0")
 
-    run(test)
+    response = await checkout.call("orders", headers=headers)
+
+    assert (response.error, "MESHQ_DURABLE" in response.json()["detail"]) == ("no-such-version", True)
 
 
-def test_no_answer_in_time() -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=SHORT))
-        _, request = await world.arrived()
-        world.clock.advance(1)
-        response = await world.answer()
-        assert (response.status, header(response.headers, b"preference-applied")) == (202, b"respond-async")
-        world.reply(request.answer_to, OK._replace(id=request.id))
-        await until(lambda: world.metrics.events["late_reply"] == 1)
+async def test_caller_without_durable_queues_cannot_make_durable_calls(harness: Harness) -> None:
+    await harness.start("orders")
+    checkout = await harness.start_client("checkout", MESHQ_DURABLE="0")
 
-    run(test)
+    response = await checkout.call("orders", headers=ASYNC)
+
+    assert (response.error, "MESHQ_DURABLE" in response.json()["detail"]) == ("bad-header", True)
 
 
-def test_no_answer_and_not_accepted_either_in_time() -> None:
-    async def test(world: World) -> None:
-        broker = ToldBroker()
-        sender = Sender("checkout", "c-1", broker, world, world.clock, world.metrics)  # type: ignore[arg-type]
-        late = caller(sender, world.tasks)
-        late.call(call(durable=SHORT), world.answers.append)
-        world.clock.advance(1)
-        await until(lambda: len(late.waited) == 0)
-        assert not world.answers, "nobody knows yet whether it was accepted"
-        broker.say(Published.CONFIRMED)
-        assert (await world.answer()).status == 202
-        late.call(call(durable=SHORT), world.answers.append)
-        broker.say(Published.UNROUTABLE)
-        assert code(await world.answer()) == "no-such-version"
-        assert len(late.waited) == 0
+async def test_callback_needs_an_app(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    billing = await harness.start("billing")
+    orders.app.respond_with(201, b"made")
+    callback = {"Meshq-Callback": "/done"}
 
-    run(test)
+    assert (await checkout.call("orders", headers=ASYNC | callback)).error == "bad-header"
+    await billing.send("orders", headers=callback)
+
+    request = await billing.app.next_request()
+    assert (request.target, request.body) == ("/done", b"made")
 
 
-def test_who_gives_up_waiting_frees_his_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_broker_denial_applies_to_one_destination_with_any_delay(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    await harness.start("stock")
+    harness.faults.deny(topology.CALLS, "orders.v1.work")
+    harness.faults.deny(topology.DELAY, topology.delay_key(5, "meshq.stock.v1.work"))
+
+    for service, headers, status in [
+        ("orders", ASYNC, 403),
+        ("stock", ASYNC, 202),
+        ("orders", DELAYED, 202),
+        ("stock", DELAYED, 403),
+        ("stock", ASYNC | {"Meshq-Delay": "7s"}, 403),
+    ]:
+        assert (await checkout.call(service, headers=headers)).status == status, (service, headers)
+
+
+async def test_durable_call_is_delivered_even_if_its_client_disconnects(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+
+    with harness.faults.outage("broker", checkout):
+        call = checkout.call("orders", headers=ASYNC)
+        await asyncio.sleep(0.1)
+        call.cancel()
+        await asyncio.sleep(1)
+
+    request = await orders.app.next_request()
+    assert (await checkout.result(request.id)).status == 202
+    assert await checkout.metric("meshq_outbound_requests_total", code="hung-up") == 1
+    assert await checkout.metric("meshq_outbound_requests_total") == 1
+
+
+# --- Prefer: wait -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("status", "outcome", "reason"), [(201, "done", None), (500, "failed", "attempts")])
+async def test_wait_returns_a_result_that_arrives_in_time(
+    harness: Harness, status: int, outcome: str, reason: str | None
+) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_RETRY="1:1s")
+    orders.app.respond_with(status, b"body", headers={"A": "b"}, after=9.9)
+
+    response = await checkout.call("orders", headers=WAIT)
+
+    call_id = orders.app.requests[0].id
+    assert (response.status, response.body, response.error) == (status, b"body", None)
+    expected = {"a": "b", "meshq-request-status": outcome, "preference-applied": "respond-async, wait=10"}
+    assert dict(response.headers).items() >= (expected | {"meshq-message-id": call_id}).items()
+    assert response.headers.get("Meshq-Request-Reason") == reason
+    assert await checkout.metric("meshq_outbound_in_flight") == 0
+    await asyncio.sleep(1)
+    assert (await checkout.result(call_id)).status == status
+    assert await checkout.metric("meshq_outbound_requests_total", code=str(status)) == 1
+
+
+async def test_wait_returns_the_mesh_error_of_a_call_without_a_response(harness: Harness) -> None:
+    _, checkout = await start_pods(harness, MESHQ_RETRY="1:1s", MESHQ_APP_TIMEOUT="2s")
+
+    response = await checkout.call("orders", headers=WAIT)
+
+    assert (response.status, response.error, response.headers["Meshq-Request-Status"]) == (502, "bad-gateway", "failed")
+
+
+async def test_wait_ends_with_202_and_the_call_continues(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    orders.app.respond_with(201, after=11)
+    began = harness.now
+
+    response = await checkout.call("orders", headers=WAIT)
+
+    assert (response.status, response.headers["Preference-Applied"]) == (202, "respond-async")
+    assert harness.now - began == pytest.approx(10)
+    await asyncio.sleep(2)
+    assert (await checkout.result(response.json()["id"])).status == 201
+    assert await checkout.metric("meshq_late_replies_total") == 1
+
+
+@pytest.mark.parametrize(("outcome", "status"), [(Published.CONFIRMED, 202), (Published.UNROUTABLE, 404)])
+async def test_end_of_wait_gives_no_202_before_the_confirm(harness: Harness, outcome: Published, status: int) -> None:
+    _, checkout = await start_pods(harness)
+    hold = harness.faults.hold_publishes(checkout)
+
+    call = checkout.call("orders", headers={"Meshq-Async": "wait=1"})
+    await asyncio.sleep(2)
+    assert not call.done()
+    hold.held.pop().complete(outcome)
+
+    assert (await call).status == status
+
+
+async def test_waiting_callers_are_bounded_and_a_disconnect_frees_a_slot(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(waited, "MAX_EXPECTED", 1)
+    orders, checkout = await start_pods(harness)
+    assert (await checkout.call("nobody@1", headers=WAIT)).status == 404  # frees its slot too
+    first = checkout.call("orders", headers=WAIT)
+    await orders.app.next_request()
 
-    async def test(world: World) -> None:
-        give_up = world.send(call(durable=WAIT))
-        world.send(call(durable=WAIT))
-        assert code(await world.answer()) == "overloaded"
-        give_up()
-        world.send(call(durable=SHORT))
-        await settle()
-        assert not world.answers
-        world.clock.advance(1)
-        assert (await world.answer()).status == 202
-
-    run(test)
+    assert (await checkout.call("orders", headers=WAIT)).error == "overloaded"
+    first.cancel()
+    await asyncio.sleep(1)
+    assert (await checkout.call("orders", headers=WAIT)).status == 202
+    assert len(orders.app.requests) == 2
 
 
-def test_an_answer_of_another_service_is_dropped() -> None:
-    async def test(world: World) -> None:
-        world.send(call(durable=WAIT))
-        _, request = await world.arrived()
-        world.reply(request.answer_to, OK._replace(id=request.id, status=500), user="checkout")
-        await until(lambda: world.metrics.events["forged_reply"] == 1)
-        world.reply(request.answer_to, OK._replace(id=request.id))
-        assert (await world.answer()).status == 201
+async def test_wait_is_ignored_while_there_is_no_reply_queue(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    orders.app.respond_with(201)
+    began = harness.now
 
-    run(test)
+    with harness.faults.outage("broker", checkout):
+        call = checkout.call("orders", headers=WAIT)
+        await asyncio.sleep(1)
 
-
-def test_without_a_place_for_answers_nobody_waits() -> None:
-    async def test(world: World) -> None:
-        world.broker.drop("cut by the test")
-        world.send(call(durable=WAIT))
-        await world.broker.open()
-        assert (await world.answer()).status == 202
-        assert (await world.arrived())[1].answer_to == ""
-
-    run(test)
+    assert ((await call).status, harness.now - began) == (202, pytest.approx(1))

@@ -1,480 +1,379 @@
-"""Handing durable messages over: each has one fate, whatever the broker and the spool do, and nothing waits for ever. What the
-real brokers do is in tests/contract/delivery/test_sender.py; here are the answers that they give rarely, and the times."""
+"""Publishing durable messages: 202 only after a confirm or a spool write, retries, and MESHQ_ACK."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import json
+import sqlite3
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.errors import Code, Problem
+from meshq.adapters.spool.file import SpoolFile
+from meshq.core.topology import partition_of
 from meshq.messaging import handover
-from meshq.messaging.handover import LONGEST, PATIENCE, Fate, Handover
-from meshq.messaging.sender import Denials
-from meshq.ports import Publication, Published, Spooled
-from tests.support.fakes.broker import ToldBroker
-from tests.support.fakes.doubles import until
+from meshq.ports import Published
+from tests.support.harness import Harness, Pod
+
+SINK = json.dumps([{"event": "orders.placed", "to": {"exchange": "shop", "key": "placed"}}])
 
 
-class Shelf:
-    """A spool whose answers the test gives."""
-
-    def __init__(self) -> None:
-        self.waits = False
-        self.put: list[tuple[Publication, Callable[[Spooled], None]]] = []
-
-    def holds_up(self, _: Publication) -> bool:
-        return self.waits
-
-    def accept(self, publication: Publication, done: Callable[[Spooled], None]) -> None:
-        self.put.append((publication, done))
-
-    def say(self, outcome: Spooled) -> None:
-        self.put.pop(0)[1](outcome)
+async def start_pods(harness: Harness, spool: Path | None = None, **settings: str) -> tuple[Pod, Pod]:
+    """Start `orders`, which responds with 200, and its caller `checkout` with these settings."""
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(200)
+    return orders, await harness.start_client(
+        "checkout", **({"MESHQ_SPOOL_DIR": str(spool)} if spool else {}), **settings
+    )
 
 
-class World:
-    def __init__(self, spool: bool = False, always_spool: bool = False) -> None:
-        self.clock = ManualClock()
-        self.broker = ToldBroker()
-        self.shelf = Shelf()
-        self.denials = Denials(self.clock)
-        self.handover = Handover(
-            self.broker,  # type: ignore[arg-type]
-            self.clock,
-            self.denials,
-            self.shelf if spool else None,
-            always_spool=always_spool,
-        )
-        self.fates: list[Fate | Problem] = []
-
-    def publish(self, ident: str = "m", body: bytes = b"body", key: str = "") -> None:
-        self.handover.publish(Publication("x", "k", body, ident, "call"), self.fates.append, key)
-
-    def asked(self) -> list[str]:
-        """What the broker was given and has not answered."""
-        return [publication.message_id for publication, _ in self.broker.asked]
-
-    async def later(self, seconds: float) -> None:
-        """Let so much time pass, in steps that a timer could have looked in between."""
-        for _ in range(round(seconds / 0.25)):
-            self.clock.advance(0.25)
-            looked = asyncio.Event()
-            asyncio.get_running_loop().call_later(0.003, looked.set)
-            await looked.wait()
-
-    async def fate(self) -> Fate | Problem:
-        await until(lambda: self.fates)
-        return self.fates.pop(0)
-
-    async def code(self) -> Code:
-        fate = await self.fate()
-        assert isinstance(fate, Problem)
-        return fate.code
+def start_call(pod: Pod, target: str = "/", key: str = "", body: bytes = b"") -> Any:
+    headers = {"Meshq-Async": "1"} | ({"Meshq-Key": key} if key else {})
+    return pod.call("orders", f"POST {target}", headers=headers, body=body)
 
 
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handover, "LOOK_EVERY", 0.001)
+async def delivered(pod: Pod) -> list[str]:
+    """The targets of all requests to the pod's app, once the mesh is idle."""
+    await asyncio.sleep(6)
+    return [request.target for request in pod.app.requests]
 
 
-def run(test: Callable[[World], Awaitable[None]], **options: bool) -> None:
-    async def inside() -> None:
-        world = World(**options)
-        await test(world)
-        assert not world.fates, "one fate a message"
-        assert (len(world.handover), world.handover._bytes) == (0, 0), "and nothing is left of it"
+async def spooled(pod: Pod) -> float:
+    return await pod.metric("meshq_spool_messages")
 
-    asyncio.run(inside())
+
+# --- MESHQ_ACK --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_spool", [False, True])
+async def test_202_waits_for_the_confirm_by_default(harness: Harness, tmp_path: Path, has_spool: bool) -> None:
+    _, checkout = await start_pods(harness, tmp_path if has_spool else None)
+
+    with harness.faults.hold_confirms(checkout):
+        requests = [start_call(checkout), checkout.publish("orders.placed")]
+        await asyncio.sleep(9)
+        assert not any(request.done() for request in requests)
+        assert await checkout.metric("meshq_outbound_unconfirmed") == 2
+
+    assert [(await request).status for request in requests] == [202, 202]
+    assert await checkout.metric("meshq_outbound_unconfirmed") == 0
+
+
+@pytest.mark.parametrize("kind", ["call", "ordered call", "event"])
+async def test_ack_spool_responds_after_the_disk_write_without_a_confirm(
+    harness: Harness, tmp_path: Path, kind: str
+) -> None:
+    _, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
+    confirms = harness.faults.hold_confirms(checkout)
+
+    with harness.faults.stall_disk():
+        request = checkout.publish("orders.placed") if kind == "event" else start_call(checkout, key=kind[:-5])
+        await asyncio.sleep(1)
+        assert (request.done(), checkout.broker.published) == (False, [])
+    began = harness.now
+
+    assert ((await request).status, harness.now, await spooled(checkout)) == (202, began, 1)
+    assert len(checkout.broker.published) == 1
+    confirms.end()
+    assert await spooled(checkout) == 0
+
+
+async def test_message_accepted_with_ack_spool_survives_a_crash(harness: Harness, tmp_path: Path) -> None:
+    orders, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
+    harness.faults.hold_publishes(checkout)
+    calls = [start_call(checkout, f"/{number}", key="a") for number in range(3)]
+    assert [(await call).status for call in calls] == [202] * 3
+
+    await checkout.kill()
+    await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
+
+    assert await delivered(orders) == ["/0", "/1", "/2"]
+
+
+async def test_spooled_call_gets_202_without_waiting_for_its_result(harness: Harness, tmp_path: Path) -> None:
+    _, checkout = await start_pods(harness, tmp_path, MESHQ_ACK="spool")
+    harness.faults.hold_publishes(checkout)
+    began = harness.now
+
+    response = await checkout.call("orders", headers={"Meshq-Async": "wait=10"})
+
+    assert (response.status, harness.now) == (202, began)
+    assert (await checkout.result(response.json()["id"])).status == 202
+
+
+# --- without a spool --------------------------------------------------------------------------------------------------
+
+
+async def test_messages_are_held_in_order_during_a_short_outage(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    await asyncio.sleep(10)
+
+    with harness.faults.outage("broker", checkout):
+        calls = [start_call(checkout, f"/{number}") for number in range(3)]
+        await asyncio.sleep(1.9)
+    began = harness.now
+
+    assert ([(await call).status for call in calls], harness.now) == ([202] * 3, began)
+    assert await delivered(orders) == ["/0", "/1", "/2"]
 
 
 @pytest.mark.parametrize(
-    ("outcome", "fate"), [(Published.CONFIRMED, Fate.CONFIRMED), (Published.UNROUTABLE, Fate.UNROUTABLE)]
+    ("outcome", "seconds", "error", "detail"),
+    [
+        (Published.FULL, 2, "overloaded", "faster"),
+        (Published.REFUSED, 5, "unavailable", "refused"),
+        (Published.UNKNOWN, 10, "unavailable", "unknown"),
+    ],
 )
-def test_what_the_broker_says(outcome: Published, fate: Fate) -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        assert len(world.handover) == 1
-        world.broker.say(outcome)
-        assert world.fates.pop() is fate
-        world.broker.at_once = outcome
-        world.publish()
-        assert world.fates.pop() is fate, "also while it is still being given"
-
-    run(test)
-
-
-# --- without a spool ----------------------------------------------------------------------------------------------------------
-
-
-def test_while_the_broker_is_being_found_again_messages_are_held() -> None:
-    async def test(world: World) -> None:
-        world.clock.advance(60)
-        world.broker.tell(False, "cut")
-        for ident in "abc":
-            world.publish(ident)
-        await world.later(1)
-        assert not world.fates
-        world.broker.tell(True)
-        assert [publication.message_id for publication, _ in world.broker.asked] == ["a", "b", "c"]
-        for _ in "abc":
-            world.broker.say(Published.CONFIRMED)
-        assert world.fates == [Fate.CONFIRMED] * 3
-        world.fates.clear()
-
-    run(test)
-
-
-def test_patience_ends_and_begins_with_each_loss() -> None:
-    async def test(world: World) -> None:
-        world.broker.tell(False, "cut by the test")
-        world.publish()
-        await world.later(PATIENCE[Published.AWAY])
-        fate = await world.fate()
-        assert fate == Problem(Code.UNAVAILABLE, "cut by the test")
-        world.publish()
-        assert world.fates.pop() == fate, "at once, now that it is away for longer"
-        world.broker.tell(True)
-        world.broker.tell(False, "cut again")
-        world.publish()
-        assert not world.fates
-        await world.later(PATIENCE[Published.AWAY])
-        assert await world.fate() == Problem(Code.UNAVAILABLE, "cut again")
-
-    run(test)
-
-
-def test_what_is_over_the_brokers_window_waits_a_little() -> None:
-    async def test(world: World) -> None:
-        world.broker.at_once = Published.FULL
-        world.publish("a")
-        world.publish("b")
-        await world.later(1)
-        world.broker.at_once = Published.CONFIRMED
-        await world.later(0.25)
-        assert (await world.fate(), await world.fate()) == (Fate.CONFIRMED, Fate.CONFIRMED)
-        world.broker.at_once = Published.FULL
-        world.publish()
-        await world.later(PATIENCE[Published.FULL])
-        assert await world.code() is Code.OVERLOADED
-
-    run(test)
-
-
-def test_what_is_too_large_for_the_broker_is_said_and_not_sent_or_spooled_from_then_on() -> None:
-    async def test(world: World) -> None:
-        world.publish(body=bytes(600_000))
-        world.broker.largest = 524_288
-        world.broker.say(Published.TOO_LARGE)
-        assert await world.code() is Code.TOO_LARGE
-        world.publish(body=bytes(524_288))  # as a dead letter it would not fit
-        assert await world.code() is Code.TOO_LARGE
-        assert (world.broker.asked, world.shelf.put) == ([], [])
-
-    run(test, spool=True)
-
-
-def test_after_an_unknown_outcome_it_is_not_called_refused() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        world.broker.say(Published.UNKNOWN)
-        for _ in range(60):
-            await world.later(0.25)
-            if world.broker.asked:
-                world.broker.say(Published.REFUSED)
-        fate = await world.fate()
-        assert isinstance(fate, Problem)
-        assert (fate.code, "unknown" in fate.detail) == (Code.UNAVAILABLE, True)
-
-    run(test)
-
-
-def test_a_refusal_is_tried_again_more_and_more_rarely() -> None:
-    async def test(world: World) -> None:
-        world.broker.at_once = None
-        world.publish()
-        tries = 0
-        for _ in range(40):
-            if world.broker.asked:
-                tries += 1
-                world.broker.say(Published.REFUSED)
-            await world.later(0.25)
-        assert 4 < tries < 12
-        fate = await world.fate()
-        assert isinstance(fate, Problem)
-        assert (fate.code, "refused" in fate.detail) == (Code.UNAVAILABLE, True)
-
-    run(test)
-
-
-def test_an_event_for_others_has_the_time_that_is_left_until_its_deadline() -> None:
-    async def test(world: World) -> None:
-        deadline_ms = world.clock.mesh_ms() + 1500
-        event = Publication("shop", "placed", b"", "m", "event", plain={}, deadline_ms=deadline_ms)
-        world.handover.publish(event, world.fates.append)
-        for left_ms in (1500, 500):
-            await until(lambda: world.broker.asked)
-            assert world.broker.asked[0][0].expiration_ms == left_ms
-            world.broker.say(Published.REFUSED)
-            world.clock.advance(1)
-        assert await world.code() is Code.DEADLINE
-
-    run(test)
-
-
-def test_of_an_event_that_the_broker_may_have_nobody_says_that_it_was_too_late() -> None:
-    async def test(world: World) -> None:
-        deadline_ms = world.clock.mesh_ms() + 500
-        event = Publication("shop", "placed", b"", "m", "event", plain={}, deadline_ms=deadline_ms)
-        world.handover.publish(event, world.fates.append)
-        world.broker.say(Published.UNKNOWN)
-        world.clock.advance(1)
-        fate = await world.fate()
-        assert isinstance(fate, Problem)
-        assert (fate.code, "its outcome is unknown" in fate.detail) == (Code.UNAVAILABLE, True)
-
-    run(test)
-
-
-def test_a_refusal_that_ends() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        world.broker.say(Published.REFUSED)
-        await world.later(0.25)
-        world.broker.say(Published.CONFIRMED)
-        assert await world.fate() is Fate.CONFIRMED
-
-    run(test)
-
-
-def test_one_refused_message_holds_up_no_other() -> None:
-    async def test(world: World) -> None:
-        world.publish("a")
-        world.broker.say(Published.REFUSED)
-        world.publish("b")
-        world.broker.say(Published.CONFIRMED)
-        assert world.fates == [Fate.CONFIRMED]
-        await world.later(0.25)
-        world.broker.say(Published.CONFIRMED)
-        assert world.fates == [Fate.CONFIRMED] * 2
-        world.fates.clear()
-
-    run(test)
-
-
-def test_one_with_a_key_waits_for_the_fate_of_the_one_before_it() -> None:
-    """The broker may refuse one and take the next."""
-
-    async def test(world: World) -> None:
-        for ident in ("a1", "a2", "a3"):
-            world.publish(ident, key="a")
-        world.publish("b1", key="b")
-        assert world.asked() == ["a1", "b1"]
-        world.broker.say(Published.REFUSED)
-        world.broker.say(Published.CONFIRMED)
-        await world.later(0.25)
-        assert world.asked() == ["a1"]
-        world.broker.say(Published.CONFIRMED)
-        await until(world.asked)
-        assert world.asked() == ["a2"]
-        await world.later(LONGEST)
-        await until(lambda: len(world.fates) == 4)
-        assert [fate.code for fate in world.fates if isinstance(fate, Problem)] == [Code.UNAVAILABLE, Code.OVERLOADED]
-        world.broker.at_once = Published.CONFIRMED
-        world.publish("a4", key="a")
-        await until(lambda: len(world.fates) == 5)
-        world.fates.clear()
-
-    run(test)
-
-
-def test_a_missing_right_is_said_at_once() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        denied = world.denials.add("x", "k", "no")
-        world.broker.say(Published.UNKNOWN)  # the broker refuses by closing the channel
-        await world.later(0.5)
-        assert await world.fate() == denied
-        world.publish()
-        assert world.fates.pop() == denied
-        assert not world.broker.asked
-
-    run(test)
-
-
-def test_what_was_on_a_lost_connection_is_published_again() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        first = world.broker.asked[0][0]
-        world.broker.say(Published.UNKNOWN)
-        world.broker.tell(False, "cut")
-        await world.later(5)
-        assert not world.fates
-        world.broker.tell(True)
-        assert world.broker.asked[0][0] == first, "with the same id"
-        world.broker.say(Published.CONFIRMED)
-        assert await world.fate() is Fate.CONFIRMED
-        world.publish()
-        world.broker.say(Published.UNKNOWN)
-        world.broker.tell(False, "cut")
-        await world.later(PATIENCE[Published.UNKNOWN])
-        assert await world.code() is Code.UNAVAILABLE
-
-    run(test)
-
-
-def test_a_confirm_that_never_comes() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        await world.later(LONGEST)
-        fate = await world.fate()
-        assert isinstance(fate, Problem)
-        assert (fate.code, "unknown" in fate.detail) == (Code.UNAVAILABLE, True)
-        world.broker.say(Published.CONFIRMED)
-        assert not world.fates
-
-    run(test)
-
-
-def test_what_is_open_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handover, "MAX_OPEN", 3)
-    monkeypatch.setattr(handover, "MAX_OPEN_BYTES", 10)
-
-    async def test(world: World) -> None:
-        world.publish(body=b"12345")
-        world.publish(body=b"12345")
-        world.publish(body=b"1")
-        assert await world.code() is Code.OVERLOADED
-        world.publish(body=b"")
-        world.publish(body=b"")
-        assert await world.code() is Code.OVERLOADED
-        for _ in range(3):
-            world.broker.say(Published.CONFIRMED)
-        assert world.fates == [Fate.CONFIRMED] * 3
-        world.fates.clear()
-
-    run(test)
-
-
-# --- with a spool ---------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("outcome", [Published.AWAY, Published.FULL])
-def test_what_the_broker_does_not_take_is_spooled(outcome: Published) -> None:
-    async def test(world: World) -> None:
-        world.broker.at_once = outcome
-        world.publish()
-        assert not world.fates
-        world.shelf.say(Spooled.WRITTEN)
-        assert world.fates.pop() is Fate.SPOOLED
-
-    run(test, spool=True)
-
-
-def test_what_the_spool_cannot_take_is_refused() -> None:
-    async def test(world: World) -> None:
-        world.broker.tell(False, "cut")
-        world.publish()
-        world.shelf.say(Spooled.FULL)
-        assert await world.code() is Code.UNAVAILABLE
-        world.publish()
-        world.shelf.say(Spooled.FAILED)
-        assert await world.code() is Code.DISK_FULL
-
-    run(test, spool=True)
-
-
-def test_behind_what_is_spooled_goes_all_else() -> None:
-    async def test(world: World) -> None:
-        world.shelf.waits = True
-        world.publish()
-        assert not world.broker.asked
-        world.shelf.say(Spooled.WRITTEN)
-        world.shelf.waits = False
-        world.publish()
-        world.broker.say(Published.CONFIRMED)
-        assert world.fates == [Fate.SPOOLED, Fate.CONFIRMED]
-        world.fates.clear()
-
-    run(test, spool=True)
-
-
-def test_those_of_a_key_go_to_the_spool_in_order() -> None:
-    async def test(world: World) -> None:
-        for ident in ("a1", "a2", "a3"):
-            world.publish(ident, key="a")
-        world.broker.say(Published.AWAY)
-        world.shelf.waits = True
-        for ident in ("a1", "a2", "a3"):
-            await until(lambda: world.shelf.put)
-            assert [publication.message_id for publication, _ in world.shelf.put] == [ident]
-            world.shelf.say(Spooled.WRITTEN)
-        assert world.fates == [Fate.SPOOLED] * 3
-        world.fates.clear()
-
-    run(test, spool=True)
-
-
-def test_the_spool_first() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        assert not world.broker.asked
-        world.shelf.say(Spooled.WRITTEN)
-        assert world.fates.pop() is Fate.SPOOLED
-
-    run(test, spool=True, always_spool=True)
-
-
-@pytest.mark.parametrize("outcome", [Published.REFUSED, Published.UNKNOWN])
-def test_what_the_broker_had_its_chances_with_is_spooled(outcome: Published) -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        for _ in range(60):
-            if world.broker.asked:
-                world.broker.say(outcome)
-            await world.later(0.25)
-        assert len(world.shelf.put) == 1
-        world.shelf.say(Spooled.WRITTEN)
-        assert await world.fate() is Fate.SPOOLED
-
-    run(test, spool=True)
-
-
-@pytest.mark.parametrize("outcome", [Published.UNKNOWN, Published.REFUSED, Published.AWAY])
-def test_a_confirm_that_does_not_come_is_spooled_before_it_is_too_late(outcome: Published) -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        await world.later(PATIENCE[Published.UNKNOWN])
-        await until(lambda: world.shelf.put)
-        await world.later(1)
-        assert len(world.shelf.put) == 1
-        world.broker.say(outcome)
-        await world.later(1)
-        assert (len(world.shelf.put), world.broker.asked) == (1, []), "once it is the spool's it is tried no more"
-        world.shelf.say(Spooled.WRITTEN)
-        assert await world.fate() is Fate.SPOOLED
-
-    run(test, spool=True)
-
-
-def test_a_confirm_that_comes_while_it_is_being_spooled_counts() -> None:
-    async def test(world: World) -> None:
-        world.publish()
-        await world.later(PATIENCE[Published.UNKNOWN])
-        await until(lambda: world.shelf.put)
-        world.broker.say(Published.CONFIRMED)
-        assert world.fates.pop() is Fate.CONFIRMED
-        world.shelf.say(Spooled.WRITTEN)
-
-    run(test, spool=True)
-
-
-def test_a_spool_that_does_not_answer() -> None:
-    async def test(world: World) -> None:
-        world.broker.tell(False, "cut")
-        world.publish()
-        await world.later(LONGEST)
-        assert await world.code() is Code.UNAVAILABLE
-        world.shelf.say(Spooled.WRITTEN)
-
-    run(test, spool=True)
+async def test_failed_publish_is_retried_for_a_limited_time(
+    harness: Harness, outcome: Published, seconds: float, error: str, detail: str
+) -> None:
+    orders, checkout = await start_pods(harness)
+    with harness.faults.fail_publishes(outcome, checkout):
+        call = start_call(checkout, "/retried")
+        await asyncio.sleep(seconds - 1.2)
+    assert (await call).status == 202
+
+    began = harness.now
+    with harness.faults.fail_publishes(outcome, checkout):
+        response = await start_call(checkout, "/rejected")
+
+    assert (response.error, detail in response.json()["detail"]) == (error, True)
+    assert harness.now - began == pytest.approx(seconds, abs=0.11)
+    assert await delivered(orders) == ["/retried"]
+    assert await checkout.metric("meshq_outbound_unconfirmed") == 0
+    assert (await checkout.result(response.headers["Meshq-Message-Id"])).status == 404
+
+
+async def test_retry_pause_doubles_from_100_ms_to_1_s(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    hold = harness.faults.hold_publishes(checkout)
+    start_call(checkout)
+    await harness.settle()
+
+    for pause in (0.1, 0.2, 0.4, 0.8, 1.0, 1.0):
+        hold.held.pop().complete(Published.REFUSED)
+        await asyncio.sleep(pause - 0.001)
+        assert not hold.held, pause
+        await asyncio.sleep(0.102)  # the timer ticks every 100 ms
+        assert len(hold.held) == 1, pause
+
+
+async def test_unknown_outcome_is_reported_even_if_retries_are_rejected(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    harness.faults.fail_publishes(Published.UNKNOWN, checkout, times=1)
+    harness.faults.fail_publishes(Published.REFUSED, checkout)
+    began = harness.now
+
+    response = await start_call(checkout)
+
+    assert (response.error, "unknown" in response.json()["detail"]) == ("unavailable", True)
+    assert harness.now - began == pytest.approx(10, abs=0.11)
+
+
+async def test_unconfirmed_message_is_republished_with_the_same_id_after_a_reconnect(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    hold = harness.faults.hold_publishes(checkout)
+    call = start_call(checkout)
+    await harness.settle()
+    lost = hold.held.pop()
+    hold.end()
+
+    with harness.faults.outage("broker", checkout):
+        lost.complete(Published.UNKNOWN)
+        await asyncio.sleep(9)
+
+    assert ((await call).status, checkout.broker.published) == (202, [lost.publication])
+
+
+async def test_missing_confirm_gets_503_after_30_s(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    began = harness.now
+
+    with harness.faults.hold_confirms(checkout):
+        response = await start_call(checkout)
+
+    assert (response.error, "unknown" in response.json()["detail"]) == ("unavailable", True)
+    assert harness.now - began == pytest.approx(30, abs=0.11)
+    assert await checkout.metric("meshq_outbound_requests_total") == 1  # the late confirm is ignored
+
+
+@pytest.mark.parametrize("kind", ["call", "event"])
+async def test_rejected_message_delays_only_messages_with_its_key(harness: Harness, kind: str) -> None:
+    _, checkout = await start_pods(harness)
+    harness.faults.fail_publishes(Published.REFUSED, checkout, times=1)
+
+    def start(key: str) -> Any:
+        return start_call(checkout, key=key) if kind == "call" else checkout.publish("paid", headers={"Meshq-Key": key})
+
+    same_partition = next(key for key in "bcdefghijklmnopqrstuvwxyz" if partition_of(key) == partition_of("a"))
+    responses = await asyncio.gather(*(start(key) for key in ("a", "a", same_partition, "a")))
+
+    a1, a2, other, a3 = (response.json()["id"] for response in responses)
+    assert [publication.message_id for publication in checkout.broker.published] == [other, a1, a2, a3]
+
+
+async def test_messages_behind_an_unconfirmed_one_with_their_key_are_never_sent(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+
+    with harness.faults.hold_confirms(checkout):
+        responses = await asyncio.gather(*(start_call(checkout, f"/{number}", key="a") for number in range(3)))
+
+    assert [response.error for response in responses] == ["unavailable", "overloaded", "overloaded"]
+    assert (await start_call(checkout, "/3", key="a")).status == 202
+    assert await delivered(orders) == ["/0", "/3"]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_OPEN", 2), ("MAX_OPEN_BYTES", 25_000)])
+async def test_unconfirmed_messages_are_bounded(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(handover, limit, value)
+    _, checkout = await start_pods(harness)
+
+    for _ in range(2):
+        with harness.faults.hold_confirms(checkout):
+            calls = [start_call(checkout, body=bytes(10_000)) for _ in range(3)]
+            await harness.settle()
+        assert [(await call).status for call in calls] == [202, 202, 429]
+
+
+@pytest.mark.parametrize(("outcome", "error"), [(Published.REFUSED, "deadline"), (Published.UNKNOWN, "unavailable")])
+async def test_native_event_is_retried_with_its_remaining_time_until_its_deadline(
+    harness: Harness, outcome: Published, error: str
+) -> None:
+    """After an unknown outcome the broker may have the event, so `deadline` would be untrue."""
+    checkout = await harness.start_client("checkout", MESHQ_PUBLISH=SINK)
+    hold = harness.faults.hold_publishes(checkout)
+    began = harness.now
+    request = checkout.publish("orders.placed", headers={"Meshq-Deadline": str(harness.now_ms + 1500)})
+
+    for _ in range(2):
+        await asyncio.sleep(0.9)
+        attempt = hold.held.pop()
+        assert attempt.publication.expiration_ms == pytest.approx(1500 - 1000 * (attempt.sent_at - began), abs=1)
+        attempt.complete(outcome)
+
+    assert ((await request).error, hold.held) == (error, [])
+
+
+async def test_native_event_to_a_missing_queue_gets_404(harness: Harness) -> None:
+    sink = json.dumps([{"event": "orders.placed", "to": {"queue": "missing"}}])
+    checkout = await harness.start_client("checkout", MESHQ_PUBLISH=sink)
+    harness.faults.fail_publishes(Published.UNROUTABLE, checkout)
+
+    assert (await checkout.publish("orders.placed")).error == "unknown-service"
+
+
+# --- with a spool -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("outcome", "seconds"), [(Published.AWAY, 0), (Published.FULL, 0), (Published.REFUSED, 5), (Published.UNKNOWN, 10)]
+)
+async def test_message_is_spooled_when_the_broker_does_not_take_it(
+    harness: Harness, tmp_path: Path, outcome: Published, seconds: float
+) -> None:
+    orders, checkout = await start_pods(harness, tmp_path)
+    began = harness.now
+
+    with harness.faults.fail_publishes(outcome, checkout):
+        assert (await start_call(checkout)).status == 202
+        assert (harness.now - began, await spooled(checkout)) == (pytest.approx(seconds, abs=0.11), 1)
+
+    assert (await delivered(orders), await spooled(checkout)) == (["/"], 0)
+
+
+@pytest.mark.parametrize("key", ["", "a"])
+async def test_new_messages_do_not_overtake_spooled_ones(harness: Harness, tmp_path: Path, key: str) -> None:
+    orders, checkout = await start_pods(harness, tmp_path)
+    harness.faults.fail_publishes(Published.AWAY, checkout, times=1)
+
+    with harness.faults.stall_disk():  # the first message is still on its way to the disk
+        calls = [start_call(checkout, f"/{number}", key) for number in range(3)]
+        await asyncio.sleep(1)
+
+    assert [(await call).status for call in calls] == [202] * 3
+    assert await delivered(orders) == ["/0", "/1", "/2"]
+    with harness.faults.stall_disk():  # an empty spool is bypassed again
+        assert (await start_call(checkout, key=key)).status == 202
+
+
+@pytest.mark.parametrize("late_outcome", [Published.UNKNOWN, Published.REFUSED, Published.AWAY])
+async def test_message_without_a_confirm_is_spooled_once_after_10_s(
+    harness: Harness, tmp_path: Path, late_outcome: Published
+) -> None:
+    _, checkout = await start_pods(harness, tmp_path)
+    hold = harness.faults.hold_publishes(checkout)
+
+    with harness.faults.stall_disk():
+        call = start_call(checkout)
+        await asyncio.sleep(11)
+        hold.held.pop().complete(late_outcome)
+        await asyncio.sleep(1)
+        assert not hold.held
+
+    assert (await call).status == 202
+    await asyncio.sleep(1)
+    assert await spooled(checkout) == 1
+
+
+async def test_confirm_during_the_spool_write_accepts_the_message(harness: Harness, tmp_path: Path) -> None:
+    _, checkout = await start_pods(harness, tmp_path)
+
+    with harness.faults.stall_disk():
+        with harness.faults.hold_confirms(checkout):
+            call = start_call(checkout)
+            await asyncio.sleep(11)
+        assert (await call).status == 202
+    await asyncio.sleep(1)
+
+    assert await checkout.metric("meshq_outbound_requests_total") == 1
+
+
+async def test_stalled_spool_gives_503_after_30_s(harness: Harness, tmp_path: Path) -> None:
+    _, checkout = await start_pods(harness, tmp_path)
+    began = harness.now
+
+    with harness.faults.outage("broker", checkout), harness.faults.stall_disk():
+        response = await start_call(checkout)
+
+    assert (response.error, harness.now - began) == ("unavailable", pytest.approx(30, abs=0.11))
+
+
+async def test_message_beyond_the_spool_limit_gets_503(harness: Harness, tmp_path: Path) -> None:
+    orders, checkout = await start_pods(harness, tmp_path, MESHQ_SPOOL_LIMIT="1MiB")
+
+    with harness.faults.outage("broker", checkout):
+        response = await start_call(checkout, "/large", body=bytes(2**20))
+        assert (await start_call(checkout, "/small")).status == 202
+
+    assert (response.error, "MESHQ_SPOOL_LIMIT" in response.json()["detail"]) == ("unavailable", True)
+    assert await delivered(orders) == ["/small"]
+    with harness.faults.stall_disk():  # the rejected message does not count as spooled
+        assert (await start_call(checkout)).status == 202
+
+
+async def test_failed_spool_write_gets_507(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise sqlite3.OperationalError("database or disk is full")
+
+    monkeypatch.setattr(SpoolFile, "write", fail)
+    orders, checkout = await start_pods(harness, tmp_path)
+
+    with harness.faults.outage("broker", checkout):
+        response = await start_call(checkout)
+
+    assert (response.status, response.error, await delivered(orders)) == (507, "disk-full", [])
+
+
+async def test_message_that_is_too_large_for_the_broker_is_never_spooled(harness: Harness, tmp_path: Path) -> None:
+    harness.broker_limits["max_message"] = 50_000
+    _, checkout = await start_pods(harness, tmp_path)
+
+    with harness.faults.fail_publishes(Published.TOO_LARGE, checkout):
+        assert (await start_call(checkout)).error == "too-large"
+    with harness.faults.outage("broker", checkout):
+        # 16 KiB stay free, so that the message's dead letter fits too.
+        assert (await start_call(checkout, body=bytes(34_000))).error == "too-large"
+        assert (await start_call(checkout, body=bytes(33_000))).status == 202
+        assert await spooled(checkout) == 1

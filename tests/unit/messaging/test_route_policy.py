@@ -1,427 +1,433 @@
-"""Route policies at the caller's sidecar, over the embedded broker: what calls bear, what is refused, what is copied."""
+"""Version routing at the caller's sidecar: selectors, and the route policy's effect on calls."""
 
 import asyncio
-import json
-from collections.abc import Awaitable, Callable
-from typing import Any, Self
+from collections import Counter
+from collections.abc import Mapping
+from email.utils import parsedate_to_datetime
+from typing import Any
+from urllib.parse import quote
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.core import topology
-from meshq.core.call import Call, Durable
-from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse, header
-from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.message import Message, Request, Response, decode, encode
-from meshq.core.names import parse_version
-from meshq.core.policy_parsing import parse_policy
-from meshq.core.selectors import parse_address
-from meshq.messaging.calling import Caller
-from meshq.messaging.handover import Handover
-from meshq.messaging.sender import Sender
-from meshq.ports import Delivery, Publication
-from meshq.tasks import Tasks
-from tests.support.fakes.doubles import Counted, settle, until
+from meshq.core.message import Request, decode
+from meshq.ports import Published
+from tests.support.harness import Harness, Pod, Response
 
-READY, PAUSED = State.READY, State.PAUSED
-TOPICS = ("orders.v1", "orders.v2", "orders.v3")
-OK = Response("", 200, [], b"done", "orders/1.0.0/i")
+Headers = dict[str, str]
+ASYNC = {"Meshq-Async": "1"}
+both_kinds = pytest.mark.parametrize("kind", [{}, ASYNC], ids=["call", "durable"])
 
 
-def call(address: str = "orders", **more: Any) -> Call:
-    made = Call(parse_address(address), "POST", b"/a?b", [(b"X", b"1")], b"body", None, None, False)
-    return made._replace(**more)
+async def start_versions(harness: Harness, *versions: str, **settings: str) -> list[Pod]:
+    """Start these versions of `orders`, which respond with 200, and then their caller `checkout`."""
+    pods = [await harness.start("orders", version, **settings) for version in versions]
+    for pod in pods:
+        pod.app.respond_with(200)
+    return [*pods, await harness.start_client("checkout")]
 
 
-class World:
-    """A caller called `checkout`, and the queues of three versions of `orders`, the first two of which take keys."""
-
-    def __init__(self, capacity: int = 0) -> None:
-        self.clock = ManualClock()
-        self.hub = EmbeddedHub(None, self.clock)
-        self.broker = self.hub.connect("checkout")
-        self.orders = self.hub.connect("orders")
-        self.metrics = Counted()
-        self.tasks = Tasks()
-        self.full: set[str] = set()
-        """Queues with too much in them."""
-        self._capacity = capacity
-        self.set_policy()
-        self.sender = Sender("checkout", "c-1", self.broker, self, self.clock, self.metrics, self._backlog)
-        self.handover = Handover(self.broker, self.clock, self.sender.denials)
-        self.caller = Caller(self.sender, self.handover, self.tasks, has_app=True)
-        self.taken: dict[str, list[tuple[Delivery, Request]]] = {}
-        self.answers: list[HttpResponse] = []
-
-    def set_policy(self, states: tuple[State, State, State] = (READY, READY, READY), **policy: Any) -> None:
-        ones = [parse_version(f"{major}.0.0") for major in (1, 2, 3)]
-        instances = tuple(
-            Instance("orders", f"i-{one.major}", one, (one.major,), state, load=Load(0, self._capacity))
-            for one, state in zip(ones, states, strict=True)
-        )
-        service = ServiceRecord("orders", {one.major: one for one in ones}, instances)
-        policies = {"orders": parse_policy("orders", policy, now_ms=1_800_000_000_000)} if policy else {}
-        self.picture = Snapshot(1, {"orders": service}, policies=policies)
-
-    async def __aenter__(self) -> Self:
-        await self.broker.open()
-        await self.orders.open()
-        await self.orders.declare(topology.shared())
-        for topic in TOPICS:
-            keyed = topic != TOPICS[2]
-            await self.orders.declare(topology.service(topic, ordered=keyed))
-            queues = [topology.call_queue(topic), topology.work_queue(topic)]
-            queues += [topology.key_queue(topic, p) for p in range(topology.PARTITIONS if keyed else 0)]
-            for queue in queues:
-                self.orders.subscribe(queue, 1000, self._take)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.tasks.close()
-        await self.hub.close()
-
-    def _backlog(self, service: str, queue: str) -> Problem | None:
-        return Problem(Code.OVERLOADED, "too much") if queue in self.full else None
-
-    def _take(self, delivery: Delivery) -> None:
-        for message in decode(delivery.body):
-            assert isinstance(message, Request)
-            self.taken.setdefault(delivery.queue, []).append((delivery, message))
-        delivery.ack()
-
-    def ask(self, made: Call | None = None) -> Callable[[], None]:
-        return self.caller.call(made or call(), self.answers.append)
-
-    def send(self, made: Call | None = None) -> Callable[[], None]:
-        return self.caller.call((made or call())._replace(durable=Durable()), self.answers.append)
-
-    async def came(self, queue: str) -> tuple[Delivery, Request]:
-        """The next in the queue that is called so without `meshq.orders.`"""
-        found = self.taken.setdefault(f"meshq.orders.{queue}", [])
-        await until(lambda: found)
-        return found.pop(0)
-
-    async def nothing_more(self) -> None:
-        await settle()
-        assert {queue: found for queue, found in self.taken.items() if found} == {}
-
-    def reply(self, delivery: Delivery, message: Message) -> None:
-        self.orders.send(Publication(topology.REPLIES, delivery.reply_to, encode(message), message.id, "reply"))
-
-    async def answer(self) -> HttpResponse:
-        await until(lambda: self.answers)
-        return self.answers.pop(0)
+async def pause(harness: Harness, pod: Pod) -> None:
+    await pod.api("POST /v1/self/pause")
+    await harness.settle()
+    await harness.sync()
 
 
-def run(test: Callable[[World], Awaitable[None]], capacity: int = 0) -> None:
-    async def inside() -> None:
-        async with World(capacity) as world:
-            await test(world)
-            await settle()
-            assert not world.answers, "one answer a call"
-            assert (len(world.caller.waited), len(world.handover)) == (0, 0)
-
-    asyncio.run(inside())
-
-
-def code(response: HttpResponse) -> str:
-    value = header(response.headers, b"meshq-error")
-    return value.decode() if value is not None else str(response.status)
+async def routed_to(pod: Pod, address: str = "orders", headers: Mapping[str, str] = {}) -> int | str:
+    """Make a call, and return the major version that got it, or the error code."""
+    response = await pod.call(quote(address, safe="@"), headers=headers)
+    if response.error:
+        return response.error
+    if response.status == 202:
+        return int(response.json()["topic"].removeprefix("orders.v"))
+    return int(response.headers["Meshq-Served-By"].split("/")[1].split(".")[0])
 
 
-# --- where to, and whether at all -----------------------------------------------------------------------------------------------
+async def route_all(pod: Pod, requests: list[Headers]) -> list[int | str]:
+    return await asyncio.gather(*(routed_to(pod, headers=headers) for headers in requests))
 
 
-@pytest.mark.parametrize("kind", ["call", "work"])
-def test_after_a_weight_became_0_no_call_goes_there(kind: str) -> None:
-    async def test(world: World) -> None:
-        for weights, version in [({1: 1, 2: 0}, "v1"), ({1: 0, 2: 1}, "v2")]:
-            world.set_policy(weights=weights)
-            for _ in range(20):
-                give_up = world.ask() if kind == "call" else world.send()
-                await world.came(f"{version}.{kind}")
-                give_up()
-        world.answers.clear()
-        await world.nothing_more()
-
-    run(test)
+# --- selectors --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", ["call", "work"])
-def test_who_is_not_allowed_is_denied_before_anything_is_sent(kind: str) -> None:
-    async def test(world: World) -> None:
-        world.set_policy(allow=["gateway"])
-        (world.ask if kind == "call" else world.send)(call("orders@1"))
-        response = world.answers.pop()
-        assert (response.status, code(response)) == (403, "denied")
-        assert world.metrics.answered == {("orders", "denied"): 1}
-        await world.nothing_more()
+@both_kinds
+async def test_selector_chooses_the_version_and_overrides_weights(harness: Harness, kind: Headers) -> None:
+    *_, checkout = await start_versions(harness, "1.4.0", "2.3.0", "3.0.0")
+    await harness.set_route("orders", weights={1: 1})
+    expected = {
+        "orders": 1,
+        "orders@2": 2,
+        "orders@latest": 3,
+        "orders@^2.1": 2,
+        "orders@~1.4": 1,
+        "orders@2.3.0": 2,
+        "orders@>=2": 3,
+        "orders@<3": 2,
+        "orders@^2.4": "no-such-version",
+        "orders@4": "no-such-version",
+        "orders@?": "bad-address",
+    }
 
-    run(test)
-
-
-@pytest.mark.parametrize("kind", ["call", "work"])
-def test_where_nobody_is_ready_it_fails_or_falls_back_as_the_policy_says(kind: str) -> None:
-    async def test(world: World) -> None:
-        put = world.ask if kind == "call" else world.send
-        world.set_policy((READY, PAUSED, READY), weights={2: 1}, whenAbsent="fail")
-        put()
-        response = world.answers.pop()
-        assert (response.status, code(response)) == (503, "no-instance")
-        assert header(response.headers, b"retry-after") == b"1"
-        world.set_policy((READY, PAUSED, READY), weights={2: 1}, fallback=[1])
-        give_up = put()
-        await world.came(f"v1.{kind}")
-        give_up()
-        assert world.metrics.events["fallback"] == 1
-        world.answers.clear()
-        await world.nothing_more()
-
-    run(test)
+    assert {address: await routed_to(checkout, address, kind) for address in expected} == expected
+    assert await routed_to(checkout, "orders@1", kind | {"Meshq-Version": "2"}) == 2
 
 
-@pytest.mark.parametrize("kind", ["call", "work"])
-def test_in_panic_calls_are_queued_and_counted(kind: str) -> None:
-    async def test(world: World) -> None:
-        unhealthy = State.UNHEALTHY
-        world.set_policy((unhealthy, unhealthy, unhealthy), weights={2: 1})
-        (world.ask if kind == "call" else world.send)(call(timeout_ms=10))
-        await world.came(f"v2.{kind}")
-        assert world.metrics.events["panic"] == 1
-        world.clock.advance(0.01)
-        response = await world.answer()
-        if kind == "call":
-            assert "every instance of orders is unhealthy" in json.loads(response.body)["detail"]
+@both_kinds
+async def test_range_selector_travels_with_the_message(harness: Harness, kind: Headers) -> None:
+    """An older instance may start before the message is delivered, and must be able to decline it."""
+    _, checkout = await start_versions(harness, "1.4.0")
 
-    run(test)
+    for address in ("orders@^1.2", "orders@1", "orders"):
+        await routed_to(checkout, address, kind)
+
+    sent = [each for publication in checkout.broker.published for each in decode(publication.body)]
+    shown = [(each.selector, each.unversioned) for each in sent if isinstance(each, Request)]
+    assert shown == [("^1.2", False), ("", False), ("", True)]
 
 
-# --- how long, and what is told --------------------------------------------------------------------------------------------------
+async def test_range_needs_every_ready_instance_of_a_major_version(harness: Harness) -> None:
+    old, _, checkout = await start_versions(harness, "1.0.0", "1.4.0")
+    assert await routed_to(checkout, "orders@^1.2") == "no-such-version"
+
+    await pause(harness, old)
+
+    assert await routed_to(checkout, "orders@^1.2") == 1
+
+
+async def test_new_major_version_gets_unversioned_calls_only_once_it_is_current(harness: Harness) -> None:
+    _, checkout = await start_versions(harness, "1.0.0")
+    assert await routed_to(checkout) == 1
+    (await harness.start("orders", "2.0.0")).app.respond_with(200)
+
+    assert [await routed_to(checkout, address) for address in ("orders", "orders@latest")] == [1, 2]
+    await harness.set_route("orders", current=2)
+    assert await routed_to(checkout) == 2
+
+
+# --- weights and stickiness -------------------------------------------------------------------------------------------
+
+
+@both_kinds
+async def test_weights_split_calls_and_weight_0_gets_none(harness: Harness, kind: Headers) -> None:
+    *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
+
+    await harness.set_route("orders", weights={1: 80, 2: 20, 3: 0})
+    counts = Counter(await route_all(checkout, [kind] * 100))
+    await harness.set_route("orders", weights={1: 0, 2: 1})
+
+    assert (set(counts), counts[2]) == ({1, 2}, pytest.approx(20, abs=13))
+    assert await route_all(checkout, [kind] * 10) == [2] * 10
+
+
+async def test_weight_of_a_version_that_never_existed_is_ignored(harness: Harness) -> None:
+    _, checkout = await start_versions(harness, "1.0.0")
+
+    await harness.set_route("orders", weights={1: 1, 7: 99})
+    assert await route_all(checkout, [{}] * 5) == [1] * 5
+    await harness.set_route("orders", weights={7: 1})
+    assert await routed_to(checkout) == "no-such-version"
 
 
 @pytest.mark.parametrize(
-    ("policy", "own", "left"), [("2s", None, 2000), ("2s", 500, 500), ("2s", 9000, 9000), (None, None, 30_000)]
+    ("header", "weaker"), [("X-User", "Meshq-Key"), ("Meshq-Key", "Idempotency-Key"), ("Idempotency-Key", "X-Other")]
 )
-def test_the_policys_timeout_is_for_callers_that_name_none(policy: str | None, own: int | None, left: int) -> None:
-    async def test(world: World) -> None:
-        world.set_policy(weights={1: 1}, timeout=policy)
-        give_up = world.ask(call(timeout_ms=own))
-        _, request = await world.came("v1.call")
-        assert (request.left_ms, request.deadline_ms) == (left, world.clock.mesh_ms() + left)
-        give_up()
+async def test_equal_values_stick_to_one_version_on_every_sidecar(harness: Harness, header: str, weaker: str) -> None:
+    *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", MESHQ_ORDERED="1")
+    billing = await harness.start_client("billing")
+    await harness.set_route("orders", weights={1: 1, 2: 1}, sticky="header:X-User")
+    requests = [{header: f"value-{number}"} for number in range(12)]
 
-    run(test)
+    versions = await route_all(checkout, requests)
 
-
-def test_a_deadline_of_the_caller_bounds_the_policys_timeout() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(weights={1: 1}, timeout="2s")
-        give_up = world.ask(call(deadline_ms=world.clock.mesh_ms() + 700))
-        assert (await world.came("v1.call"))[1].left_ms == 700
-        give_up()
-
-    run(test)
+    assert set(versions) == {1, 2}
+    assert (
+        await route_all(billing, [ASYNC | headers | {weaker: f"other-{n}"} for n, headers in enumerate(requests)])
+        == versions
+    )
 
 
-DEPRECATED = {1: {"sunset": "2027-01-31", "link": "https://example.com/migrate"}}
-TOLD = [
-    (b"Deprecation", b"@1800000000"),
-    (b"Sunset", b"Sun, 31 Jan 2027 00:00:00 GMT"),
-    (b"Link", b'<https://example.com/migrate>; rel="deprecation"'),
-]
+async def test_raising_a_weight_moves_sticky_values_only_to_that_version(harness: Harness) -> None:
+    *_, checkout = await start_versions(harness, "1.0.0", "2.0.0")
+    requests = [{"X-User": f"user-{number}"} for number in range(30)]
+
+    await harness.set_route("orders", weights={1: 80, 2: 20}, sticky="header:X-User")
+    before = await route_all(checkout, requests)
+    await harness.set_route("orders", weights={1: 30, 2: 70}, sticky="header:X-User")
+    after = await route_all(checkout, requests)
+
+    assert set(zip(before, after, strict=True)) == {(1, 1), (1, 2), (2, 2)}
 
 
-def told(response: HttpResponse) -> list[tuple[bytes, bytes]]:
-    return [field for field in response.headers if field[0] in (b"Deprecation", b"Sunset", b"Link")]
+# --- no ready instance ------------------------------------------------------------------------------------------------
 
 
-def test_every_answer_of_a_deprecated_version_says_so() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(weights={2: 1}, deprecated=DEPRECATED)
-        world.ask(call("orders@1"))
-        delivery, request = await world.came("v1.call")
-        world.reply(delivery, OK._replace(id=request.id))
-        assert told(await world.answer()) == TOLD
-        world.send(call("orders@1"))
-        response = await world.answer()
-        assert (response.status, told(response)) == (202, TOLD)
-        world.ask()
-        delivery, request = await world.came("v2.call")
-        world.reply(delivery, OK._replace(id=request.id))
-        assert told(await world.answer()) == []
-        world.ask(call("orders@1", timeout_ms=10))
-        await world.came("v1.call")
-        world.clock.advance(0.01)
-        late = await world.answer()
-        assert (code(late), told(late)) == ("deadline", TOLD)
+@both_kinds
+async def test_fallback_is_the_first_listed_version_with_a_ready_instance(harness: Harness, kind: Headers) -> None:
+    v1, v2, v3, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
+    await harness.set_route("orders", weights={3: 1}, fallback=[1, 2])
+    assert await routed_to(checkout, headers=kind) == 3
 
-    run(test)
+    await pause(harness, v3)
+    assert await routed_to(checkout, headers=kind) == 1
+    await pause(harness, v1)
+    assert await routed_to(checkout, headers=kind) == 2
+    assert await routed_to(checkout, "orders@3", ASYNC) == 3  # the caller chose this version
+    await pause(harness, v2)
+    assert await routed_to(checkout, headers=ASYNC) == 3
+
+    assert await checkout.metric("meshq_fallbacks_total") == 2
 
 
-def test_the_answer_of_a_deprecated_fallback_says_so() -> None:
-    async def test(world: World) -> None:
-        world.set_policy((READY, PAUSED, READY), weights={2: 1}, fallback=[1], deprecated=DEPRECATED)
-        world.ask()
-        delivery, request = await world.came("v1.call")
-        world.reply(delivery, OK._replace(id=request.id))
-        assert told(await world.answer()) == TOLD
+@pytest.mark.parametrize("policy", [{}, {"whenAbsent": "wait", "fallback": [1]}])
+async def test_call_waits_for_its_version_by_default(harness: Harness, policy: dict[str, Any]) -> None:
+    _, v2, checkout = await start_versions(harness, "1.0.0", "2.0.0")
+    await harness.set_route("orders", weights={2: 1}, **policy)
+    await pause(harness, v2)
 
-    run(test)
+    call = harness.spawn(routed_to(checkout))
+    await asyncio.sleep(5)
+    await v2.api("POST /v1/self/resume")
 
-
-def test_what_the_app_says_of_its_resource_stays() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(deprecated=DEPRECATED)
-        world.ask(call("orders@1"))
-        delivery, request = await world.came("v1.call")
-        own = [(b"sunset", b"Mon, 01 Feb 2027 00:00:00 GMT"), (b"Link", b'</next>; rel="next"')]
-        world.reply(delivery, OK._replace(id=request.id, headers=own))
-        response = await world.answer()
-        assert [field for field in response.headers if field[0].lower() == b"sunset"] == own[:1]
-        assert [field[1] for field in response.headers if field[0] == b"Link"] == [own[1][1], TOLD[2][1]]
-        assert TOLD[0] in response.headers
-
-    run(test)
+    assert await call == 2
 
 
-# --- copies -----------------------------------------------------------------------------------------------------------------------
+@both_kinds
+async def test_when_absent_fail_rejects_calls_without_a_ready_instance(harness: Harness, kind: Headers) -> None:
+    _, v2, checkout = await start_versions(harness, "1.0.0", "2.0.0")
+    await harness.set_route("orders", weights={2: 1}, whenAbsent="fail")
+    assert await routed_to(checkout, headers=kind) == 2
+    await pause(harness, v2)
 
-MIRROR = {"weights": {1: 1}, "mirror": {"to": 3, "percent": 100}}
+    for address in ("orders", "orders@2"):
+        response = await checkout.call(address, headers=kind)
+        assert (response.status, response.error, response.headers["Retry-After"]) == (503, "no-instance", "1")
 
-
-def test_a_copy_of_a_waited_call_asks_for_no_answer_and_expires_with_it() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(**MIRROR)
-        world.ask(call("orders@^1", timeout_ms=900, priority=8))
-        delivery, request = await world.came("v1.call")
-        copied, copy = await world.came("v3.call")
-        assert copy == request._replace(id=copy.id, selector="", mirrored=True)
-        assert (copy.id != request.id, request.mirrored, request.selector) == (True, False, "^1")
-        assert (copied.reply_to, copied.message_id, copied.properties()["priority"]) == ("", copy.id, 8)
-        assert copied.properties()["expiration"] == delivery.properties()["expiration"] == "900"
-        assert world.metrics.events["mirrored"] == 1
-        world.reply(delivery, OK._replace(id=request.id))
-        assert (await world.answer()).status == 200
-        await world.nothing_more()
-
-    run(test)
+    assert len(checkout.broker.published) == 1
+    assert await routed_to(checkout, "orders@1", kind) == 1
+    assert await routed_to(checkout, "orders@9", kind) == "no-such-version"
 
 
-def test_a_copy_of_a_durable_call_has_neither_result_nor_callback() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(**MIRROR)
-        made = call("orders@1", deadline_ms=world.clock.mesh_ms() + 5000)
-        world.caller.call(made._replace(durable=Durable(callback=b"/done", wait=5)), world.answers.append)
-        delivery, request = await world.came("v1.work")
-        copied, copy = await world.came("v3.work")
-        assert (request.callback, bool(request.answer_to), delivery.reply_to) == (b"/done", True, "checkout.results")
-        assert copy == request._replace(id=copy.id, callback=b"", answer_to="", mirrored=True)
-        assert (copied.reply_to, copied.message_id, copy.durable) == ("", copy.id, True)
-        assert world.metrics.events["mirrored"] == 1
-        world.clock.advance(5)
-        assert (await world.answer()).status == 202
-        await world.nothing_more()
+async def test_calls_are_queued_and_counted_if_every_instance_is_unhealthy(harness: Harness) -> None:
+    orders, checkout = await start_versions(harness, "1.0.0")
+    orders.app.stop()
+    await harness.until(lambda: orders.metric("meshq_service_panic"))
+    await harness.sync()
 
-    run(test)
+    await checkout.send("orders")
+    response = await checkout.call("orders", headers={"Meshq-Timeout": "1s"})
+
+    assert (response.error, "unhealthy" in response.json()["detail"]) == ("deadline", True)
+    assert await checkout.metric("meshq_panicked_total") == 2
 
 
-def test_what_goes_to_the_mirrored_version_anyway_is_not_copied() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(**MIRROR)
-        give_up = world.ask(call("orders@3"))
-        world.send(call("orders@3"))
-        assert (await world.answer()).status == 202
-        await world.came("v3.call")
-        await world.came("v3.work")
-        await world.nothing_more()
-        give_up()
-        assert world.metrics.events["mirrored"] == 0
-
-    run(test)
+# --- allow, timeout and deprecation -----------------------------------------------------------------------------------
 
 
-def test_calls_that_go_together_are_copied_after_them() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(**MIRROR)
-        give_ups = [world.ask() for _ in range(3)]
-        sent = [(await world.came("v1.call"))[0] for _ in range(3)]
-        assert len(set(map(id, sent))) == 1
-        copies = [await world.came("v3.call") for _ in range(3)]
-        assert len({copy.id for _, copy in copies}) == 3
-        for give_up in give_ups:
-            give_up()
+@both_kinds
+async def test_caller_outside_the_allow_list_is_denied_before_anything_is_sent(harness: Harness, kind: Headers) -> None:
+    _, checkout = await start_versions(harness, "1.0.0")
+    await harness.set_route("orders", allow=["gateway"])
 
-    run(test, capacity=64)
+    for address in ("orders", "orders@1", "orders@latest", "orders@^1"):
+        assert await routed_to(checkout, address, kind) == "denied"
 
-
-@pytest.mark.parametrize("kind", ["call", "work"])
-def test_what_stands_in_the_way_of_a_copy_does_not_stand_in_that_of_its_call(kind: str) -> None:
-    async def test(world: World) -> None:
-        put = world.ask if kind == "call" else world.send
-        world.set_policy(**MIRROR)
-
-        async def went_without_a_copy(made: Call | None = None) -> None:
-            dropped = world.metrics.events["mirror_dropped"]
-            give_up = put(made)
-            partition = f"key.{topology.partition_of('a')}"
-            await world.came(f"v1.{partition if made is not None else kind}")
-            if kind == "work":
-                assert (await world.answer()).status == 202
-            if made is None or kind == "work":
-                await until(lambda: world.metrics.events["mirror_dropped"] == dropped + 1)
-            give_up()
-
-        world.full.add(f"meshq.orders.v3.{kind}")
-        await went_without_a_copy()
-        world.full.clear()
-        await went_without_a_copy(call(key="a"))  # v3 takes no keys
-        world.caller.waited.on_refused(topology.CALLS, f"orders.v3.{kind}", "no right")
-        await went_without_a_copy()
-        await world.nothing_more()
-
-    run(test)
+    assert not checkout.broker.published
+    assert await checkout.metric("meshq_outbound_requests_total", service="orders", code="denied") == 4
+    await harness.set_route("orders", allow=["gateway", "checkout"])
+    assert await routed_to(checkout, headers=kind) == 1
 
 
-@pytest.mark.parametrize(("key", "takes", "copies"), [("", True, 2), ("a", True, 2), ("a", False, 1)])
-def test_a_copy_is_delayed_as_its_call_is(key: str, takes: bool, copies: int) -> None:
-    async def test(world: World) -> None:
-        world.set_policy(weights={1: 1}, mirror={"to": 2 if takes else 3, "percent": 100})
-        world.caller.call(call(key=key)._replace(durable=Durable(delay=5)), world.answers.append)
-        assert (await world.answer()).status == 202
-        await until(lambda: sum(world.metrics.events[e] for e in ("mirrored", "mirror_dropped")) == 1)
-        (figures,) = await world.broker.stats(["meshq.delay.2"])
-        assert figures.ready == copies
-        await world.nothing_more()
+async def test_policy_timeout_is_the_default_for_calls_without_one(harness: Harness) -> None:
+    orders, checkout = await start_versions(harness, "1.0.0")
+    await harness.set_route("orders", timeout="2s")
+    now = harness.now_ms
 
-    run(test)
+    for headers in ({}, {"Meshq-Timeout": "500ms"}, {"Meshq-Timeout": "9s"}, {"Meshq-Deadline": str(now + 700)}):
+        await checkout.call("orders", headers=headers)
+
+    assert [int(request.headers["Meshq-Deadline"]) - now for request in orders.app.requests] == [2000, 500, 9000, 700]
 
 
-def test_a_call_that_is_not_accepted_is_not_copied() -> None:
-    async def test(world: World) -> None:
-        world.set_policy(weights={1: 1}, mirror={"to": 2, "percent": 100})
-        world.send(call("orders@3", key="a"))
-        assert code(await world.answer()) == "bad-header"
-        await world.nothing_more()
-        assert world.metrics.events["mirrored"] == 0
-
-    run(test)
+DEPRECATED = {1: {"sunset": "2099-01-31", "link": "https://example.com/migrate"}}
+LINK = '<https://example.com/migrate>; rel="deprecation"'
 
 
-# --- who is used ------------------------------------------------------------------------------------------------------------------
+def is_deprecated(response: Response) -> bool:
+    if "Deprecation" in response.headers:
+        assert parsedate_to_datetime(response.headers["Sunset"]).isoformat() == "2099-01-31T00:00:00+00:00"
+        assert response.headers["Link"] == LINK
+    return "Deprecation" in response.headers
 
 
-def test_what_is_sent_to_is_remembered() -> None:
-    async def test(world: World) -> None:
-        give_up = world.ask(call("orders@1"))
-        world.send(call("orders@2"))
-        assert (await world.answer()).status == 202
-        world.ask(call("nobody@1"))
-        assert code(await world.answer()) == "unknown-service"
-        world.send(call("nobody@2"))
-        assert code(await world.answer()) == "unknown-service"
-        assert world.sender.usage.due(world.clock.monotonic()) == ["orders.v1", "orders.v2"]
-        give_up()
+async def test_every_response_from_a_deprecated_version_has_deprecation_headers(harness: Harness) -> None:
+    v1, v2, checkout = await start_versions(harness, "1.0.0", "2.0.0")
+    since = harness.now_ms // 1000
+    await harness.set_route("orders", weights={2: 1}, fallback=[1], deprecated=DEPRECATED)
 
-    run(test)
+    assert (await checkout.call("orders@1")).headers["Deprecation"] == f"@{since}"
+    assert is_deprecated(await checkout.call("orders@1", headers=ASYNC))
+    assert not is_deprecated(await checkout.call("orders"))
+    await pause(harness, v2)
+    assert is_deprecated(await checkout.call("orders"))
+    await pause(harness, v1)
+    timeout = await checkout.call("orders@1", headers={"Meshq-Timeout": "1s"})
+    assert (timeout.error, is_deprecated(timeout)) == ("deadline", True)
+
+
+async def test_sunset_and_link_headers_of_the_app_are_kept(harness: Harness) -> None:
+    orders, checkout = await start_versions(harness, "1.0.0")
+    await harness.set_route("orders", deprecated=DEPRECATED)
+    sunset = "Mon, 01 Feb 2027 00:00:00 GMT"
+    orders.app.respond_with(200, headers={"sunset": sunset, "Link": '</next>; rel="next"'})
+
+    headers = (await checkout.call("orders")).headers
+
+    assert (headers.get_list("Sunset"), headers.get_list("Link")) == ([sunset], ['</next>; rel="next"', LINK])
+    assert "Deprecation" in headers
+
+
+# --- mirroring --------------------------------------------------------------------------------------------------------
+
+
+async def start_mirror(harness: Harness, percent: int = 100, **settings: str) -> list[Pod]:
+    """Start version 1, which gets the calls, version 2, which gets their copies, and the caller."""
+    pods = await start_versions(harness, "1.0.0", "2.0.0", **settings)
+    await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": percent})
+    return pods
+
+
+async def mirror_counts(pod: Pod) -> tuple[float, float]:
+    await asyncio.sleep(0.1)
+    return await pod.metric("meshq_mirrored_total"), await pod.metric("meshq_dropped_copies_total")
+
+
+async def test_mirrored_call_has_its_own_id_the_same_deadline_and_no_reply(harness: Harness) -> None:
+    v1, v2, checkout = await start_mirror(harness)
+    v1.app.respond_with(201, after=0.5)
+    headers = {"Meshq-Timeout": "900ms", "Meshq-Priority": "high", "X": "1"}
+
+    response = await checkout.call("orders@%5E1", "POST /a?b", headers=headers, body=b"body")
+
+    (original,), (copy,) = v1.app.requests, v2.app.requests
+    assert (response.status, await mirror_counts(checkout)) == (201, (1, 0))
+    assert (copy.method, copy.target, copy.headers["X"], copy.body) == ("POST", "/a?b", "1", b"body")
+    assert (copy.headers["Meshq-Mirror"], "Meshq-Mirror" in original.headers, copy.id != original.id) == (
+        "1",
+        False,
+        True,
+    )
+    assert copy.headers["Meshq-Deadline"] == original.headers["Meshq-Deadline"]
+    published = checkout.broker.published[1]
+    assert (published.reply_to, published.expiration_ms, published.priority) == ("", 900, 8)
+
+
+async def test_mirrored_durable_call_has_no_result_or_callback(harness: Harness) -> None:
+    v1, v2, _ = await start_mirror(harness)
+    billing = await harness.start("billing")
+    billing.app.respond_with(200)
+    v1.app.respond_with(201, after=1)
+    headers = {"Meshq-Async": "wait=5", "Meshq-Callback": "/done", "Meshq-Priority": "high"}
+
+    assert (await billing.call("orders", headers=headers)).status == 201
+
+    assert await mirror_counts(billing) == (1, 0)
+    assert (len(v2.app.requests), len(billing.app.requests), v2.broker.published) == (1, 1, [])
+    published = billing.broker.published[1]
+    (copy,) = decode(published.body)
+    assert isinstance(copy, Request)
+    assert (published.key, published.reply_to, published.priority) == ("orders.v2.work", "", 8)
+    assert (copy.callback, copy.answer_to, copy.unversioned) == (b"", "", False)
+    assert copy.deadline_ms == (copy.accepted_ms or 0) + 60_000
+
+
+@both_kinds
+@pytest.mark.parametrize(("percent", "tolerance"), [(0, 0), (25, 10), (100, 0)])
+async def test_mirror_percent_selects_a_share_of_the_calls(
+    harness: Harness, kind: Headers, percent: int, tolerance: int
+) -> None:
+    v1, v2, checkout = await start_mirror(harness, percent)
+    count = 60 if tolerance else 5
+
+    assert await route_all(checkout, [kind] * count) == [1] * count
+
+    await asyncio.sleep(1)
+    assert len(v1.app.requests) == count
+    assert len({copy.id for copy in v2.app.requests}) == pytest.approx(count * percent / 100, abs=tolerance)
+
+
+@both_kinds
+async def test_nothing_is_mirrored_to_the_called_version_or_to_one_that_is_not_ready(
+    harness: Harness, kind: Headers
+) -> None:
+    _, v2, checkout = await start_mirror(harness)
+
+    await checkout.call("orders@2", headers=kind)
+    await pause(harness, v2)
+    await checkout.call("orders", headers=kind)
+
+    assert (await mirror_counts(checkout), len(checkout.broker.published)) == ((0, 0), 2)
+
+
+@both_kinds
+@pytest.mark.parametrize("obstacle", ["denial", "backlog"])
+async def test_rejected_copy_does_not_affect_its_call(harness: Harness, kind: Headers, obstacle: str) -> None:
+    _, v2, checkout = await start_mirror(harness)
+    if obstacle == "denial":
+        harness.faults.deny(topology.CALLS, f"orders.v2.{'work' if kind else 'call'}")
+        await checkout.call("orders@2", headers=kind)
+    else:
+        await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": 100}, backlogLimit=0)
+        await checkout.call("orders@2", headers=kind)  # only queues in use are polled
+        await asyncio.sleep(2.1)
+    before = len(v2.app.requests)
+
+    assert await routed_to(checkout, headers=kind) == 1
+
+    assert (await mirror_counts(checkout), len(v2.app.requests)) == ((0, 1), before)
+
+
+@pytest.mark.parametrize("headers", [{}, ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["call", "durable", "delayed"])
+async def test_copy_with_a_key_is_dropped_if_the_mirror_is_not_ordered(harness: Harness, headers: Headers) -> None:
+    (await harness.start("orders", "1.0.0", MESHQ_ORDERED="1")).app.respond_with(200)
+    v2, checkout = await start_versions(harness, "2.0.0")
+    await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": 100})
+
+    assert await routed_to(checkout, headers=headers | {"Meshq-Key": "a"}) == 1
+
+    await asyncio.sleep(2)
+    assert not v2.app.requests
+    if headers:  # the copy of a request-reply call has no confirm
+        assert await mirror_counts(checkout) == (0, 1)
+
+
+@pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])
+async def test_copy_has_the_delay_of_its_call(harness: Harness, key: Headers) -> None:
+    v1, v2, checkout = await start_mirror(harness, MESHQ_ORDERED="1")
+
+    await checkout.send("orders", headers=key | {"Meshq-Delay": "65s"})  # longer than the lifetime of a copy
+    await asyncio.sleep(66)
+
+    (original,), (copy,) = v1.app.requests, v2.app.requests
+    assert copy.received_at == pytest.approx(original.received_at, abs=0.1)
+
+
+async def test_durable_call_is_mirrored_only_once_it_is_accepted(harness: Harness) -> None:
+    _, v2, checkout = await start_mirror(harness)
+    harness.faults.fail_publishes(Published.UNROUTABLE, checkout, times=1)
+
+    assert (await checkout.call("orders", headers=ASYNC)).status == 404
+
+    assert (await mirror_counts(checkout), v2.app.requests) == ((0, 0), [])
+
+
+# --- usage reports ----------------------------------------------------------------------------------------------------
+
+
+async def test_called_versions_are_reported_to_the_registry(harness: Harness) -> None:
+    *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
+
+    for address, kind in [("orders@1", {}), ("orders@2", ASYNC), ("orders@8", {}), ("orders@9", ASYNC)]:
+        await checkout.call(address, headers=kind)
+    await asyncio.sleep(10)
+
+    assert set(await harness.registry.callers("orders")) == {(1, "checkout"), (2, "checkout")}

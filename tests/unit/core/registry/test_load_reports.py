@@ -1,24 +1,16 @@
-"""What sidecars report for scaling: how it is counted, and written."""
+"""The load reports that sidecars send with their heartbeats: their encoding and their contents."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from unittest.mock import ANY
 
 import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq import Context, Problem, Service
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.spool.disk import DiskSpool
-from meshq.core import topology
+from meshq import Context, Service
 from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.core.instances import RENEW_EVERY, Instance, State
-from meshq.core.names import parse_version
+from meshq.core.instances import RENEW_EVERY
 from meshq.core.reports import (
     MAX_TEXT,
     MAX_TOPICS,
@@ -30,25 +22,15 @@ from meshq.core.reports import (
     decode_report,
     encode_report,
 )
-from meshq.ports import Announced, Spooled
-from meshq.settings import load, with_instance
-from meshq.testing import TestMesh, run
-from meshq_sidecar.app import Sidecar
+from meshq.ports import Announced
 from meshq_sidecar.inbound.local_app import WorkCounts
-from meshq_sidecar.outbound.spooling import SpoolCounts, SpoolForwarder
-from tests.contract.broker.backends import Recorder
-from tests.support.fakes.doubles import Counted, until
-from tests.support.registries import EmbeddedRegistryHub, at_once
-from tests.support.rigs.spool_rig import ORDERS, SHOP, work
-from tests.support.servers.processes import free_port
-from tests.unit.messaging import test_request_reply as test_messaging_waited
-from tests.unit.messaging.test_request_reply import OK, World
+from tests.support.harness import Harness, Pod
 
 # --- as bytes ---------------------------------------------------------------------------------------------------------------
 
 counts = st.integers(0, 2**63)
 seconds = st.floats(0, 1e12)
-topics = st.from_regex(r"[a-z]{1,8}\.v[0-9]{1,3}", fullmatch=True)
+topics = st.integers(0, 999).map("orders.v{}".format)
 reports = st.builds(
     Report,
     st.dictionaries(
@@ -173,270 +155,120 @@ def test_times_are_summed_up_by_topic() -> None:
     }
 
 
-# --- calls ------------------------------------------------------------------------------------------------------------------
-
-
-def calling(test: Callable[[World], Awaitable[None]]) -> None:
-    async def counted(world: World) -> None:
-        await test(world)
-        world.answers.clear()
-
-    test_messaging_waited.run(counted)
-
-
-def test_calls_are_counted_by_what_became_of_them() -> None:
-    async def test(world: World) -> None:
-        to, request = await world.ask_one()
-        world.reply(to, OK._replace(id=request.id))
-        await until(lambda: world.answers)
-        give_up = world.ask()
-        world.clock.advance(1.0)
-        world.ask()
-        world.clock.advance(2.0)
-        world.ask(test_messaging_waited.call(key="k"))
-        assert world.waited.by_topic() == {"orders.v1": Calls(3, 1, 0, 2, 3.0)}, "one with a key goes to another queue"
-        give_up()
-        await until(lambda: len(world.answers) == 2)
-        assert world.waited.by_topic() == {"orders.v1": Calls(3, 2, 0, 1, 2.0)}, "and that one is not there"
-
-    calling(test)
-
-
-def test_calls_whose_time_is_over_are_counted_apart() -> None:
-    async def test(world: World) -> None:
-        world.ask(test_messaging_waited.call(timeout_ms=5))
-        world.clock.advance(0.01)
-        await until(lambda: world.answers)
-        assert world.waited.by_topic() == {"orders.v1": Calls(1, 0, 1, 0, 0.0)}
-
-    calling(test)
-
-
-def test_calls_that_were_never_sent_or_found_no_queue_are_not_counted() -> None:
-    async def test(world: World) -> None:
-        world.ask(test_messaging_waited.call("nobody@7"))
-        await until(lambda: world.answers)
-        world.broker.drop("the test")
-        world.ask(test_messaging_waited.call("orders"))
-        assert world.waited.by_topic() == {"orders.v1": Calls(1, 0, 0, 1, 0.0)}, "one waits for the broker to come back"
-
-    calling(test)
-
-
-# --- the spool --------------------------------------------------------------------------------------------------------------
-
-
-def test_what_lies_in_the_spool_is_counted_by_topic_through_restarts(tmp_path: Path) -> None:
-    async def life(*publications: object) -> dict[str, int]:
-        hub = EmbeddedHub(None, SystemClock())
-        broker = hub.connect("shop")  # never opened: it takes nothing
-        spool = DiskSpool(tmp_path, 2**20)
-        forwarder = SpoolForwarder(spool, broker, SystemClock(), Counted(), SHOP, "shop/3.1.0/s-1")
-        fates = Recorder[Spooled]()
-        for each in publications:
-            forwarder.accept(each, fates)  # type: ignore[arg-type]
-        await fates.count(len(publications))
-        found = dict(forwarder.counts.by_topic)
-        await forwarder.close(0)
-        await spool.close()
-        await hub.close()
-        return found
-
-    later = work(4)._replace(exchange=topology.DELAY, key=topology.delay_key(60, topology.work_queue(ORDERS)))
-    event = work(5)._replace(exchange=topology.EVENTS, key=topology.event_key("paid.v1"))
-    keyed = work(6)._replace(key=topology.key_key("stock.v2", 3))
-    first = asyncio.run(life(work(1), work(2), later, event, keyed))
-    assert first == {ORDERS: 2, "stock.v2": 1}, "an event's subscribers are not known, and a delay is no work yet"
-    assert asyncio.run(life(work(7))) == {ORDERS: 3, "stock.v2": 1}
-
-
-def test_what_leaves_the_spool_is_counted_no_more(tmp_path: Path) -> None:
-    async def life() -> None:
-        spool = DiskSpool(tmp_path, 2**20)
-        found = SpoolCounts(spool)
-        for n in range(2):
-            found.came(work(n))
-        found.went(work(0))
-        assert found.by_topic == {ORDERS: 1}
-        found.went(work(1))
-        found.went(work(2))
-        assert found.by_topic == {}
-        await spool.close()
-
-    asyncio.run(life())
-
-
-def test_what_an_earlier_process_left_is_reported_and_sent_without_anything_new(tmp_path: Path) -> None:
-    async def inside() -> None:
-        clock = SystemClock()
-        spool, fates = DiskSpool(tmp_path, 2**20), Recorder[Spooled]()
-        for n in range(3):
-            spool.append(work(n), fates)
-        await fates.count(3)
-        await spool.close()
-        hub, store = EmbeddedHub(None, clock), EmbeddedStore(clock)
-        orders = hub.connect("orders")
-        await orders.open()
-        await orders.declare(topology.service(ORDERS))
-        registry = EmbeddedRegistryHub(clock)
-        sidecar = Sidecar(
-            with_instance(load(shop_settings(tmp_path))),
-            hub.connect("shop"),
-            registry.connect(),
-            store,
-            clock,
-        )
-        assert sidecar._report().spooled == {ORDERS: 3}
-        await sidecar.start()
-        await until(lambda: sidecar._report().spooled == {})
-        (queue,) = await orders.stats([topology.work_queue(ORDERS)])
-        assert queue.ready == 3
-        await sidecar.drain()
-        await sidecar.stop()
-        await hub.close()
-        await store.end()
-
-    asyncio.run(inside())
-
-
-def test_self_says_why_messages_do_not_leave_the_spool(tmp_path: Path) -> None:
-    async def inside() -> None:
-        clock = SystemClock()
-        spool, fates = DiskSpool(tmp_path, 2**20), Recorder[Spooled]()
-        spool.append(work(1), fates)
-        await fates.count(1)
-        await spool.close()
-        hub, store, registry = EmbeddedHub(None, clock), EmbeddedStore(clock), EmbeddedRegistryHub(clock)
-        settings = load({**shop_settings(tmp_path), "MESHQ_DRAIN_TIMEOUT": "1s"})
-        sidecar = Sidecar(with_instance(settings), hub.connect("shop"), registry.connect(), store, clock)
-        await sidecar.start()
-        await until(lambda: "no queue takes it" in sidecar._status.as_json()["spool"]["fault"])
-        await sidecar.drain()
-        await sidecar.stop()
-        await hub.close()
-        await store.end()
-
-    asyncio.run(inside())
-
-
-def test_what_it_waits_for_is_woken_and_reported_until_somebody_is_there(tmp_path: Path) -> None:
-    async def inside() -> None:
-        clock = SystemClock()
-        hub, store, registry = EmbeddedHub(None, clock), EmbeddedStore(clock), EmbeddedRegistryHub(clock)
-        billing = Instance("billing", "billing-1", parse_version("1.2.0"), (1,), State.READY)
-        registry.deregister("billing", "billing-1", registry.register(billing))
-        settings = load({**shop_settings(tmp_path), "MESHQ_WAIT_FOR": "billing"})
-        sidecar = Sidecar(with_instance(settings), hub.connect("shop"), registry.connect(), store, clock)
-        before, _ = await registry.announced(Announced.WAKES, "", 0)
-        await sidecar.start()
-        assert await registry.announced(Announced.WAKES, before, 10) == (ANY, ("billing.v1",)), (
-            "which needs no figures of the broker"
-        )
-        await until(lambda: [each.report.awaits for each in registry.reports()] == [("billing.v1",)])
-        (told,) = registry.reports()
-        assert told.report.unready is not None
-        assert told.report.unready.why == "no ready instance yet of billing"
-        registry.register(billing)
-        await until(lambda: (sidecar._report().awaits, sidecar._report().unready) == ((), None))
-        await sidecar.drain()
-        await sidecar.stop()
-        await hub.close()
-        await store.end()
-
-    asyncio.run(inside())
-
-
-def shop_settings(spool: Path) -> dict[str, str]:
-    return {
-        "MESHQ_SERVICE": "shop",
-        "MESHQ_SERVICE_VERSION": "3.1.0",
-        "MESHQ_BROKER_URL": "embedded:",
-        "MESHQ_REGISTRY_URL": "embedded:",
-        "MESHQ_PORT": str(free_port()),
-        "MESHQ_ADMIN_PORT": str(free_port()),
-        "MESHQ_DNS_PORT": str(free_port()),
-        "MESHQ_SPOOL_DIR": str(spool),
-    }
-
-
-# --- real sidecars ------------------------------------------------------------------------------------------------------------
-
-
-def orders_service() -> Service:
-    orders = Service("orders", version="2.3.0")
-
-    @orders.post("/create")
-    async def create() -> None:
-        await asyncio.sleep(2)
-
-    @orders.post("/poison")
-    async def poison(ctx: Context) -> None:
-        ctx.reject("we sell none")
-
-    @orders.get("/stock")
-    async def stock() -> None:
-        raise OSError("no database")
-
-    @orders.on("payments.settled")
-    async def settled() -> None:
-        await asyncio.sleep(1)
-
-    return orders
-
-
-def reported(mesh: TestMesh, service: str) -> Report:
-    (found,) = [each for each in at_once(mesh._parts.registry.reports()) if each.service == service]
-    assert found.at_ms <= mesh.now * 1000 <= found.at_ms + 1.1 * RENEW_EVERY * 1000
-    return found.report
-
-
-async def renewed(mesh: TestMesh) -> None:
-    await mesh.advance(1.2 * RENEW_EVERY)
-
-
-@run
-async def test_sidecars_report_what_their_apps_did_and_asked_for() -> None:
-    async with TestMesh() as mesh:
-        await mesh.serve(orders_service(), settings={"MESHQ_APP_CONCURRENCY": "5"})
-        web = mesh.client("web")
-        await renewed(mesh)
-        before = reported(mesh, "orders")
-        assert (before.work, before.slots) == ({}, 5)
-        asked = [asyncio.ensure_future(web.call("orders", "POST /create")) for _ in range(3)]
-        await mesh.advance(1)
-        with pytest.raises(Problem, match="the handler failed"):  # an answer all the same
-            await web.call("orders", "GET /stock")
-        await web.send("orders", "POST /create")
-        await web.send("orders", "POST /poison")
-        await web.publish("payments.settled")
-        await renewed(mesh)
-        await asyncio.gather(*asked)
-        after = reported(mesh, "orders")
-        assert after.work == {"orders.v2": Work(pytest.approx(9.0), pytest.approx(17.0), 7, 1, 0, "422", 1)}
-        caller = reported(mesh, "web")
-        assert caller == Report(calls={"orders.v2": Calls(4, 4, 0, 0, 0.0)})
-
-
-@run
-async def test_calls_that_wait_are_reported_with_their_age() -> None:
-    async with TestMesh() as mesh:
-        await mesh.serve(orders_service())
-        await mesh.away("orders")
-        web = mesh.client("web")
-        asked = asyncio.ensure_future(web.call("orders", "POST /create", timeout=20))
-        await renewed(mesh)
-        waiting = reported(mesh, "web").calls["orders.v2"]
-        assert (waiting.sent, waiting.open) == (1, 1)
-        assert 0 < waiting.oldest_open <= 1.2 * RENEW_EVERY
-        await mesh.advance(20)
-        with pytest.raises(Problem):
-            await asked
-        await renewed(mesh)
-        assert reported(mesh, "web").calls == {"orders.v2": Calls(1, 0, 1, 0, 0.0)}
-
-
 def test_what_comes_back_is_counted_until_it_does() -> None:
     done = WorkCounts()
     for at in (10.2, 10.9, 30.0):
         done.comes_back("orders.v1", at)
     assert [done.retrying(now) for now in (5.0, 10.0, 11.0, 31.0)] == [{"orders.v1": 3}] * 2 + [{"orders.v1": 1}, {}]
+
+
+# --- sidecars ---------------------------------------------------------------------------------------------------------
+
+
+async def next_report(harness: Harness, pod: Pod) -> Report:
+    """Return the report of the pod's next heartbeat."""
+    await harness.settle()
+    heartbeats = pod.registry.calls.count("renew")
+    async with asyncio.timeout(1.2 * RENEW_EVERY):
+        await harness.until(lambda: pod.registry.calls.count("renew") > heartbeats)
+    (report,) = [each.report for each in await harness.registry.reports() if each.instance == pod.instance]
+    return report
+
+
+async def test_report_counts_the_work_of_the_app_and_the_calls_of_its_caller(harness: Harness) -> None:
+    orders = await harness.start_client("orders", "2.3.0", MESHQ_APP_CONCURRENCY="5")
+    service = Service("orders", version="2.3.0", mesh=orders.sdk())
+
+    @service.post("/create")
+    async def create() -> None:
+        await asyncio.sleep(2)
+
+    @service.post("/poison")
+    async def poison(ctx: Context) -> None:
+        ctx.reject("out of stock")
+
+    @service.get("/stock")
+    async def stock() -> None:
+        raise OSError("no database")
+
+    @service.on("payments.settled")
+    async def settled() -> None:
+        await asyncio.sleep(1)
+
+    await orders.serve(service)
+    web = await harness.start_client("web")
+    assert await next_report(harness, orders) == Report(slots=5)
+
+    await asyncio.gather(*(web.call("orders", "POST /create") for _ in range(3)))
+    assert (await web.call("orders", "GET /stock")).status == 500
+    harness.exceptions.clear()  # the SDK logs the OSError
+    await web.send("orders", "POST /create")
+    await web.send("orders", "POST /poison")
+    await web.publish("payments.settled")
+    await asyncio.sleep(3)
+
+    work = Work(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", errors=1)
+    assert (await next_report(harness, orders)).work == {"orders.v2": work}
+    assert await next_report(harness, web) == Report(calls={"orders.v2": Calls(sent=4, answered=4)})
+
+
+async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(harness: Harness) -> None:
+    orders, web = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("web")
+    abandoned, began = web.call("orders"), harness.now
+    await orders.app.next_request()
+    await web.call("orders", headers={"Meshq-Timeout": "1s"})
+    web.call("orders")
+    # None of these is counted: they go to other queues, or to none.
+    web.call("orders", headers={"Meshq-Key": "open"})
+    await web.call("orders", headers={"Meshq-Key": "expires", "Meshq-Timeout": "1s"})
+    await web.call("nobody@7")
+    await web.call("orders", headers={"Meshq-Deadline": "1"})
+
+    calls = (await next_report(harness, web)).calls
+    assert calls == {"orders.v1": Calls(3, 0, 1, 2, pytest.approx(harness.now - began, abs=0.3))}
+
+    abandoned.cancel()
+    await asyncio.sleep(1)
+    calls = (await next_report(harness, web)).calls
+    assert calls == {"orders.v1": Calls(3, 1, 1, 1, pytest.approx(harness.now - began - 1, abs=0.3))}
+
+
+async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Harness, tmp_path: Path) -> None:
+    for service, version in [("orders", "1.0.0"), ("stock", "2.0.0")]:
+        await harness.start(service, version, MESHQ_ORDERED="1")
+    settings = {"MESHQ_SPOOL_DIR": str(tmp_path), "MESHQ_ACK": "spool"}
+    hold = harness.faults.hold_publishes()
+    web = await harness.start_client("web", **settings)
+    await web.send("orders")
+    await web.send("stock", headers={"Meshq-Key": "a"})
+    await web.send("orders")
+    # A delayed call is not work yet, and the subscribers of an event are unknown.
+    await web.send("orders", headers={"Meshq-Delay": "1m"})
+    await web.publish("payments.settled")
+    assert (await next_report(harness, web)).spooled == {"orders.v1": 2, "stock.v2": 1}
+
+    await web.kill()
+    hold.held.clear()
+    web = await harness.start_client("web", **settings)
+    assert (await next_report(harness, web)).spooled == {"orders.v1": 2, "stock.v2": 1}
+
+    for _ in range(2):
+        hold.held.pop(0).complete()
+    assert (await next_report(harness, web)).spooled == {"orders.v1": 1}
+    hold.end()
+    assert (await next_report(harness, web)).spooled == {}
+
+
+async def test_wait_for_activates_and_reports_the_missing_service(harness: Harness) -> None:
+    await (await harness.start("billing")).terminate()
+    position, _ = await harness.registry.announced(Announced.WAKES, "", 0)
+    web = harness.create("web", app=False, MESHQ_WAIT_FOR="billing")
+    await web.start()
+
+    report = await next_report(harness, web)
+
+    assert (await harness.registry.announced(Announced.WAKES, position, 0))[1] == ("billing.v1",)
+    assert report.unready is not None
+    assert (report.awaits, "billing" in report.unready.why, report.unready.seconds > 0) == (("billing.v1",), True, True)
+    await harness.start("billing")
+    assert await next_report(harness, web) == Report()

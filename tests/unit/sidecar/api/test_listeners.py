@@ -1,94 +1,99 @@
-"""Ports that cannot be had say which setting moves them, and nothing listens then."""
+"""The addresses on which a sidecar listens, and its errors if a port is unavailable."""
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import replace
+import errno
+from typing import Any
 
 import pytest
 
-from meshq.ports import HttpHandler
-from meshq.settings import Settings, load
-from meshq_sidecar.api.listening import Listening, PortTaken
-from meshq_sidecar.api.routes import Admin
-from tests.unit.sidecar.outbound.test_proxy import World
+from meshq_sidecar.api import listening
+from meshq_sidecar.api.listening import PortTaken
+from tests.support.harness import Harness
 
-SETTINGS = load(
-    {
-        "MESHQ_SERVICE": "app",
-        "MESHQ_SERVICE_VERSION": "1.0.0",
-        "MESHQ_BROKER_URL": "embedded:",
-        "MESHQ_REGISTRY_URL": "embedded:",
-        "MESHQ_HOST_PORTS": "80,8080",
-        "MESHQ_DNS_PORT": "53",
-    }
-)
+PORTS = {
+    "MESHQ_PORT": "3600",
+    "MESHQ_ADMIN_PORT": "3601",
+    "MESHQ_DNS_PORT": "53",
+    "MESHQ_HOST_PORTS": "80,8080",
+    "MESHQ_INTERCEPT": "8081=orders",
+}
 
 
-class Ports:
-    """Listens on everything but what `fault` has something against."""
-
-    def __init__(self, fault: Callable[[int], OSError | None]) -> None:
-        self._fault = fault
-        self.open: set[tuple[str, int]] = set()
-
-    async def listen(self, host: str, port: int, handler: HttpHandler | None = None) -> int:
-        if (error := self._fault(port)) is not None:
-            raise error
-        self.open.add((host, port))
-        return port
-
-    async def close(self, timeout: float = 0) -> None:
-        self.open.clear()
-
-
-def listen(settings: Settings, fault: Callable[[int], OSError | None] = lambda port: None) -> set[int]:
-    async def run() -> set[int]:
-        server, admin_server, names = Ports(fault), Ports(fault), Ports(fault)
-        listening = Listening(server, admin_server, names)
-        try:
-            await listening.open(settings, World().outbound, Admin(dict, lambda: b"", "", *[lambda exchange: None] * 3))
-        except PortTaken:
-            assert not server.open | admin_server.open | names.open
-            raise
-        assert {host for host, _ in server.open | names.open} <= {"127.0.0.1", "::1"}
-        assert {host for host, _ in admin_server.open} == {"0.0.0.0", "::"}
-        return {port for _, port in server.open | admin_server.open | names.open}
-
-    return asyncio.run(run())
-
-
-def test_every_port_of_the_settings() -> None:
-    assert listen(SETTINGS) == {3600, 80, 8080, 53, 3601}
+async def occupy(port: int, host: str = "127.0.0.1") -> None:
+    await asyncio.get_running_loop().create_server(asyncio.Protocol, host, port)
 
 
 @pytest.mark.parametrize(
-    ("port", "setting"),
-    [(3600, "MESHQ_PORT"), (80, "MESHQ_HOST_PORTS"), (53, "MESHQ_DNS_PORT"), (3601, "MESHQ_ADMIN_PORT")],
+    ("ipv6", "loopback", "wildcard"),
+    [(True, ["127.0.0.1", "::1"], ["0.0.0.0", "::"]), (False, ["127.0.0.1"], ["0.0.0.0"])],
 )
-def test_one_that_somebody_else_has(port: int, setting: str) -> None:
-    def fault(asked: int) -> OSError | None:
-        return OSError(98, "Address already in use") if asked == port else None
+async def test_only_the_admin_port_listens_beyond_loopback(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, ipv6: bool, loopback: list[str], wildcard: list[str]
+) -> None:
+    monkeypatch.setattr(listening, "has_ipv6_loopback", lambda: ipv6)
 
-    with pytest.raises(PortTaken, match=rf":{port}: Address already in use\. .* set {setting} to another"):
-        listen(SETTINGS, fault)
+    checkout = await harness.start_client("checkout", **PORTS)
 
-
-def test_one_that_needs_a_right() -> None:
-    def fault(asked: int) -> OSError | None:
-        return PermissionError(13, "Permission denied") if asked < 1024 else None
-
-    with pytest.raises(PortTaken, match=r"ip_unprivileged_port_start to 80 or less .*MESHQ_HOST_PORTS"):
-        listen(SETTINGS, fault)
-    with pytest.raises(PortTaken, match=r"ip_unprivileged_port_start to 53 or less .*MESHQ_DNS_PORT"):
-        listen(replace(SETTINGS, host_ports=()), fault)
+    private = {(host, port) for host in loopback for port in (3600, 53, 80, 8080, 8081)}
+    assert harness.network.listening == private | {(host, 3601) for host in wildcard}
+    await checkout.terminate()
+    assert not harness.network.listening
 
 
-def test_the_usual_port_of_names_that_another_sidecar_has() -> None:
-    def fault(asked: int) -> OSError | None:
-        return OSError(98, "Address already in use") if asked == 3602 else None
+@pytest.mark.parametrize(
+    ("setting", "host", "port"),
+    [
+        ("MESHQ_PORT", "127.0.0.1", 3600),
+        ("MESHQ_INTERCEPT", "127.0.0.1", 8081),
+        ("MESHQ_HOST_PORTS", "127.0.0.1", 8080),
+        ("MESHQ_DNS_PORT", "127.0.0.1", 53),
+        ("MESHQ_ADMIN_PORT", "0.0.0.0", 3601),
+    ],
+)
+async def test_port_in_use_fails_the_start_and_names_its_setting(
+    harness: Harness, setting: str, host: str, port: int
+) -> None:
+    await occupy(port, host)
 
-    unasked = replace(SETTINGS, dns_port=3602, host_ports=())
-    assert listen(unasked, fault) == {3600, 3601}
-    for asked in (replace(unasked, host_ports=(80,)), replace(unasked, dns_capture=True)):
-        with pytest.raises(PortTaken, match="MESHQ_DNS_PORT"):
-            listen(asked, fault)
+    with pytest.raises(PortTaken, match=rf":{port}: Address already in use.* {setting} "):
+        await harness.start_client("checkout", **PORTS)
+
+    assert harness.network.listening == {(host, port)}
+    assert not (await harness.registry.snapshot()).services
+
+
+@pytest.mark.parametrize(("setting", "port"), [("MESHQ_HOST_PORTS", 80), ("MESHQ_DNS_PORT", 53)])
+async def test_privileged_port_error_names_the_sysctl(harness: Harness, setting: str, port: int) -> None:
+    loop = asyncio.get_running_loop()
+    create_server = loop.create_server
+
+    async def create_unprivileged(factory: Any, host: str, port: int, **options: Any) -> Any:
+        if port < 1024:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return await create_server(factory, host, port, **options)
+
+    loop.create_server = create_unprivileged  # type: ignore[method-assign,assignment]
+
+    with pytest.raises(PortTaken, match=rf"ip_unprivileged_port_start to {port} or less .*{setting}"):
+        await harness.start_client("checkout", **{setting: str(port)})
+
+
+async def test_sidecar_runs_without_dns_if_the_default_dns_port_is_in_use(harness: Harness) -> None:
+    await occupy(3602)
+
+    checkout = await harness.start_client("checkout", MESHQ_DNS_PORT="3602")
+
+    assert "MESHQ_DNS_PORT" in (await checkout.status())["dns"]["fault"]
+
+
+@pytest.mark.parametrize(
+    "settings", [{"MESHQ_HOST_PORTS": "80"}, {"MESHQ_DNS_CAPTURE": "1"}, {"MESHQ_DNS_PORT": "5353"}]
+)
+async def test_dns_port_in_use_fails_the_start_if_a_setting_needs_dns(
+    harness: Harness, settings: dict[str, str]
+) -> None:
+    await occupy(3602)
+    await occupy(5353)
+
+    with pytest.raises(PortTaken, match="MESHQ_DNS_PORT"):
+        await harness.start_client("checkout", **{"MESHQ_DNS_PORT": "3602", **settings})

@@ -1,327 +1,254 @@
-"""What became of a durable call: asked for, cancelled, and known here before the store knows."""
+"""`/v1/requests/<id>`: the status of a durable call, and its cancellation."""
 
 import asyncio
-import json
-from collections.abc import Awaitable, Callable
+from datetime import datetime
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.errors import Code
-from meshq.core.http import HttpResponse
-from meshq.core.idempotency import Keeping
-from meshq.core.message import Fault, Response, encode
-from meshq.ports import LastTry, RequestRecord
 from meshq_sidecar.api import requests
-from meshq_sidecar.api.requests import Requests
-from tests.support.fakes.doubles import settle, until
-from tests.support.fakes.exchange import OneExchange, field
-from tests.support.fakes.store import AwayStore
+from tests.support.harness import Harness, Pod, Response
 
-ID = "0123456789abcdef0123456789abcdef"
-OK = Response(ID, 201, [(b"A", b"b"), (b"Meshq-Error", b"forged")], b"made", "orders/1.0.0/i", 2)
+HOUR = 3600
 
 
-class World:
-    def __init__(self) -> None:
-        self.clock = ManualClock()
-        self.hub = EmbeddedStore(self.clock)
-        self.store = AwayStore(self.hub)
-        self.requests = Requests(self.store, "checkout")
-
-    async def ask(self, ident: str = ID, method: str = "GET", by: Requests | None = None) -> HttpResponse:
-        exchange = OneExchange(method, f"/v1/requests/{ident}")
-        (by or self.requests).handle(exchange, exchange.carried, exchange.request.target)
-        return await exchange.answer()
-
-    async def mark(self) -> None:
-        await self.store.accepted("checkout", "orders", [ID], 60)
-
-    async def complete(self, result: Response | Fault = OK, status: int = 201) -> None:
-        await self.store.completed("checkout", ID, "orders", encode(result), status)
-
-    async def known(self, ident: str = ID) -> bool:
-        return await self.hub.request("checkout", ident) is not None
+async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    """Start `orders` with these settings, and its caller `checkout`."""
+    return await harness.start("orders", **settings), await harness.start_client("checkout")
 
 
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "MARK_EVERY", 0.001)
-    monkeypatch.setattr(requests, "LOOK_AGAIN", 0.001)
-    monkeypatch.setattr(requests, "MARK_AGAIN", 0.001)
+def outcome(response: Response) -> tuple[int, str | None, str | None]:
+    return response.status, response.headers.get("Meshq-Request-Status"), response.headers.get("Meshq-Request-Reason")
 
 
-def run(test: Callable[[World], Awaitable[None]]) -> None:
-    async def inside() -> None:
-        world = World()
-        await test(world)
-        await world.requests.close()
-
-    asyncio.run(inside())
+async def cancel(pod: Pod, call_id: str) -> int:
+    return (await pod.api(f"DELETE /v1/requests/{call_id}")).status
 
 
-def test_pending_then_done() -> None:
-    async def test(world: World) -> None:
-        await world.mark()
-        pending = await world.ask()
-        assert (pending.status, field(pending, "retry-after"), field(pending, "meshq-request-status")) == (
-            202,
-            "1",
-            "pending",
-        )
-        assert json.loads(pending.body) == {"id": ID, "status": "pending"}
-        await world.complete()
-        done = await world.ask()
-        assert (done.status, done.body) == (201, b"made")
-        assert done.headers == [
-            (b"A", b"b"),
-            (b"Meshq-Attempt", b"2"),
-            (b"Meshq-Served-By", b"orders/1.0.0/i"),
-            (b"Meshq-Request-Status", b"done"),
-            (b"Meshq-Message-Id", ID.encode()),
-        ]
-        assert (await world.ask(method="HEAD")).status == 201
+async def test_status_is_pending_and_then_the_response_of_the_app(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    replica = await harness.start_client("checkout")
+    call_id = await checkout.send("orders")
 
-    run(test)
+    for pod in (checkout, replica):
+        pending = await pod.result(call_id)
+        assert (outcome(pending), pending.headers["Retry-After"]) == ((202, "pending", None), "1")
+        assert pending.json() == {"id": call_id, "status": "pending"}
+    (await orders.app.next_request()).respond(201, b"made", headers={"A": "b", "Meshq-Error": "forged"})
+
+    for pod in (checkout, replica, checkout):
+        done = await pod.result(call_id)
+        assert (outcome(done), done.body, done.error) == ((201, "done", None), b"made", None)
+        expected = {"a": "b", "meshq-attempt": "1", "meshq-served-by": "orders/1.0.0/orders-1"}
+        assert dict(done.headers).items() >= (expected | {"meshq-message-id": call_id}).items()
+    assert (await checkout.request(f"HEAD /v1/requests/{call_id}?ignored")).status == 201
 
 
-def test_while_it_waits_for_another_attempt_it_says_so_also_where_a_dead_letter_was_replayed() -> None:
-    async def test(world: World) -> None:
-        tried = LastTry(2, 503, 1_700_000_000_000)
-        waits = {"id": ID, "status": "pending", "attempt": 2, "lastStatus": 503, "nextAt": "2023-11-14T22:13:20.000Z"}
-        await world.mark()
-        await world.store.tried("orders", ID, tried, 60)
-        assert json.loads((await world.ask()).body) == waits
-        await world.complete(OK._replace(status=503, failed="attempts"), 503)
-        assert field(await world.ask(), "meshq-request-status") == "failed"
-        await world.store.tried("orders", ID, tried, 60)
-        assert json.loads((await world.ask()).body) == waits
-        await world.complete()
-        assert (await world.ask()).status == 201
+async def test_status_shows_the_next_attempt_also_after_a_dead_letter_is_replayed(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_RETRY="2:5s")
+    call_id = await checkout.send("orders")
 
-    run(test)
+    async def fail_first_attempt() -> None:
+        (await orders.app.next_request()).respond(503)
+        due = harness.now_ms / 1000 + 5
+        await asyncio.sleep(1)
+        status = (await checkout.result(call_id)).json()
+        assert datetime.fromisoformat(status.pop("nextAt")).timestamp() == pytest.approx(due, abs=0.01)
+        assert status == {"id": call_id, "status": "pending", "attempt": 1, "lastStatus": 503}
 
+    await fail_first_attempt()
+    (await orders.app.next_request()).respond(500, b"broken")
+    failed = await checkout.result(call_id)
+    assert (outcome(failed), failed.body, failed.error) == ((500, "failed", "attempts"), b"broken", None)
 
-def test_a_failed_one_has_the_apps_last_answer() -> None:
-    async def test(world: World) -> None:
-        await world.complete(OK._replace(status=503, failed="attempts"), 503)
-        failed = await world.ask()
-        assert (failed.status, failed.body, field(failed, "meshq-error")) == (503, b"made", None)
-        assert field(failed, "meshq-request-status") == "failed"
-        assert field(failed, "meshq-request-reason") == "attempts"
-
-    run(test)
+    assert (await harness.control("POST /v1/dead/orders.v1/replay", json={"ids": [call_id]})).status == 200
+    await fail_first_attempt()
+    (await orders.app.next_request()).respond(201)
+    assert outcome(await checkout.result(call_id)) == (201, "done", None)
 
 
-def test_or_the_problem_where_there_was_none() -> None:
-    async def test(world: World) -> None:
-        await world.complete(Fault(ID, Code.DEADLINE, "too late", False, "orders/1.0.0/i", "deadline"), 504)
-        failed = await world.ask()
-        assert (failed.status, field(failed, "content-type")) == (504, "application/problem+json")
-        assert json.loads(failed.body)["detail"] == "too late"
-        assert (field(failed, "meshq-request-status"), field(failed, "meshq-request-reason")) == ("failed", "deadline")
+async def test_status_of_a_call_that_expired_is_a_problem(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
+    await asyncio.sleep(3)
 
-    run(test)
+    response = await checkout.result(call_id)
 
-
-def test_its_time_is_over() -> None:
-    async def test(world: World) -> None:
-        await world.complete()
-        world.clock.advance(Keeping().result)
-        gone = await world.ask()
-        assert (gone.status, field(gone, "content-type")) == (410, "application/problem+json")
-        assert json.loads(gone.body)["status"] == 410
-
-    run(test)
+    assert (outcome(response), response.error) == ((504, "failed", "deadline"), "deadline")
 
 
-@pytest.mark.parametrize(("status", "shown"), [(201, "done"), (500, "failed")])
-def test_an_answer_that_was_not_kept(status: int, shown: str) -> None:
-    async def test(world: World) -> None:
-        await world.store.completed("checkout", ID, "orders", b"x" * 5 * 2**20, status)
-        answer = await world.ask()
-        assert (answer.status, field(answer, "meshq-error")) == (409, "answer-not-kept")
-        assert (field(answer, "meshq-request-status"), field(answer, "meshq-request-code")) == (shown, str(status))
+async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    orders.app.respond_with(201)
+    call_id = await checkout.send("orders")
+    await asyncio.sleep(1)
+    await asyncio.gather(orders.terminate(), checkout.terminate())  # an hour without sidecars costs nothing
+    await asyncio.sleep(HOUR - 10)
+    checkout = await harness.start_client("checkout")
 
-    run(test)
-
-
-@pytest.mark.parametrize("ident", [ID, "a", "a/b", "", "%00", "é", "x" * 65])
-@pytest.mark.parametrize("method", ["GET", "DELETE"])
-def test_what_nobody_knows(ident: str, method: str) -> None:
-    async def test(world: World) -> None:
-        answer = await world.ask(ident, method)
-        assert (answer.status, field(answer, "meshq-error")) == (404, "bad-request")
-        assert json.loads(answer.body)["title"] == "No such request"
-
-    run(test)
+    assert (await checkout.result(call_id)).status == 201
+    await asyncio.sleep(10)
+    response = await checkout.result(call_id)
+    assert (response.status, response.error) == (410, "answer-not-kept")
+    assert await cancel(checkout, call_id) == 409
 
 
-def test_another_services_request_is_not_known() -> None:
-    async def test(world: World) -> None:
-        await world.complete()
-        assert (await world.ask(by=Requests(world.store, "mallory"))).status == 404
+async def test_pending_call_is_remembered_longer_than_the_longest_delay(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    call_id = await checkout.send("orders")
+    await harness.settle()
 
-    run(test)
-
-
-def test_other_methods() -> None:
-    async def test(world: World) -> None:
-        answer = await world.ask(method="POST")
-        assert (answer.status, field(answer, "allow")) == (405, "GET, HEAD, DELETE")
-
-    run(test)
+    with pytest.MonkeyPatch.context() as patch:  # 13 days would exceed the harness's time limit
+        later_ms = harness.now_ms + 13 * 24 * HOUR * 1000
+        patch.setattr(harness.clock, "mesh_ms", lambda: later_ms)
+        assert await harness.store.request("checkout", call_id) is not None
 
 
-def test_few_outcomes_are_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "READ_AT_ONCE", 2)
-    reading = list[str]()
+@pytest.mark.parametrize(("status", "shown"), [(201, "done"), (399, "done"), (400, "failed")])
+async def test_result_that_was_too_large_to_store_keeps_its_status(harness: Harness, status: int, shown: str) -> None:
+    checkout = await harness.start_client("checkout")
+    await harness.store.completed("checkout", "abc", "orders", bytes(5 * 2**20), status)
 
-    async def test(world: World) -> None:
-        await world.complete()
-        read, may_read = world.store.request, asyncio.Event()
+    response = await checkout.result("abc")
 
-        async def read_slowly(caller: str, ident: str) -> RequestRecord | None:
-            reading.append(ident)
-            await may_read.wait()
-            return await read(caller, ident)
-
-        monkeypatch.setattr(world.store, "request", read_slowly)
-        asked = [asyncio.ensure_future(world.ask()) for _ in range(5)]
-        await settle()
-        assert len(reading) == 2
-        may_read.set()
-        assert [(await each).status for each in asked] == [201] * 5
-
-    run(test)
+    assert (outcome(response), response.error) == ((409, shown, None), "answer-not-kept")
+    assert response.headers["Meshq-Request-Code"] == str(status)
 
 
-# --- before the store knows ---------------------------------------------------------------------------------------------------------
+async def test_unknown_or_invalid_id_gets_404(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+
+    for call_id in ("0123456789abcdef" * 2, "a", "a/b", "", "%00", "%C3%A9", "x" * 65):
+        assert ((await checkout.result(call_id)).status, await cancel(checkout, call_id)) == (404, 404), call_id
+
+    assert checkout.store.calls.count("request") == 8  # only the two valid ids, each looked up twice for each method
 
 
-def test_what_was_accepted_here_is_known_at_once() -> None:
-    async def test(world: World) -> None:
-        world.requests.accepted(ID, "orders")
-        assert world.requests.called(ID) == "orders"
-        assert (await world.ask()).status == 202
-        await until(lambda: world.store.told)
-        assert await world.known()
-        world.clock.advance(60)
-        other = Requests(world.store, "checkout")
-        assert (await world.ask(by=other)).status == 202, "and by every instance a moment later"
-        await world.complete()
-        assert (await world.ask()).status == 201
+async def test_another_service_can_neither_read_nor_cancel_a_call(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    mallory = await harness.start_client("mallory")
+    orders.app.respond_with(201)
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "2s"})
 
-    run(test)
+    assert await cancel(mallory, call_id) == 404
+    await asyncio.sleep(3)
+
+    assert [(await pod.result(call_id)).status for pod in (mallory, orders, checkout)] == [404, 404, 201]
 
 
-def test_the_store_is_told_of_many_at_once() -> None:
-    async def test(world: World) -> None:
-        for number in range(2500):
-            world.requests.accepted(f"id-{number}", f"service-{number % 2}")
-        await until(lambda: len(world.store.told) == 6)
-        assert [(called, len(idents)) for called, idents in world.store.told] == [
-            ("service-0", 500), ("service-1", 500), ("service-0", 500), ("service-1", 500), ("service-0", 250),
-            ("service-1", 250),
-        ]  # fmt: skip
+async def test_at_most_16_results_are_read_concurrently(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    await harness.store.accepted("checkout", "orders", ["abc"], 60)
+    harness.faults.latency("store", 1)
 
-    run(test)
+    reads = [checkout.request("GET /v1/requests/abc") for _ in range(17)]
+    await asyncio.sleep(0.5)
 
-
-def test_while_the_store_is_away_what_was_accepted_here_is_known() -> None:
-    async def test(world: World) -> None:
-        world.store.away = True
-        world.requests.accepted(ID, "orders")
-        assert (await world.ask()).status == 202
-        other = await world.ask("another")
-        assert (other.status, field(other, "meshq-error"), field(other, "retry-after")) == (503, "unavailable", "1")
-        assert (await world.ask(method="DELETE")).status == 503
-        world.store.away = False
-        await until(lambda: world.store.told)
-        assert await world.known()
-
-    run(test)
+    assert checkout.store.calls.count("request") == 16
+    assert [(await read).status for read in reads] == [202] * 17
 
 
-def test_what_is_known_here_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+# --- calls that the store does not know yet ---------------------------------------------------------------------------
+
+
+async def test_accepted_calls_are_recorded_in_batches_by_service(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(requests, "MARKED_AT_ONCE", 4)
+    _, checkout = await start_pods(harness)
+    await harness.start("stock")
+    services = ["orders", "stock"] * 3
+    with harness.faults.outage("store", checkout) as outage:
+        ids = [await checkout.send(service) for service in services]
+        await harness.settle()
+
+    await asyncio.sleep(1.1)
+
+    assert checkout.store.calls.count("accepted") - outage.hits == 4
+    records = [await harness.store.request("checkout", call_id) for call_id in ids]
+    assert [record and record.called for record in records] == services
+
+
+async def test_during_a_store_outage_only_own_calls_have_a_status(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    replica = await harness.start_client("checkout")
+    recorded = await checkout.send("orders")
+    await asyncio.sleep(1)
+
+    with harness.faults.outage("store"):
+        unrecorded = await checkout.send("orders")
+        for call_id in (recorded, unrecorded):
+            assert (await checkout.result(call_id)).status == 202
+            other = await replica.result(call_id)
+            assert (other.status, other.error, other.headers["Retry-After"]) == (503, "unavailable", "1")
+            assert await cancel(checkout, call_id) == 503
+    await asyncio.sleep(1)
+
+    assert (await replica.result(unrecorded)).status == 202
+
+
+async def test_calls_remembered_by_the_sidecar_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "MAX_UNTOLD", 2)
     monkeypatch.setattr(requests, "MAX_TOLD", 1)
+    _, checkout = await start_pods(harness)
 
-    async def test(world: World) -> None:
-        world.store.away = True
-        for ident in "abc":
-            world.requests.accepted(ident, "orders")
-        assert [world.requests.called(ident) for ident in "abc"] == ["", "orders", "orders"]
-        world.store.away = False
-        await until(lambda: world.store.told)
-        assert world.store.told == [("orders", ["b", "c"])]
-        await until(lambda: [world.requests.called(ident) for ident in "abc"] == ["", "", "orders"])
-
-    run(test)
+    with harness.faults.outage("store"):
+        ids = [await checkout.send("orders") for _ in range(3)]
+        assert [(await checkout.result(call_id)).status for call_id in ids] == [503, 202, 202]
+    await asyncio.sleep(1.1)
+    with harness.faults.outage("store"):
+        assert [(await checkout.result(call_id)).status for call_id in ids] == [503, 503, 202]
 
 
-def test_the_last_are_told_when_the_sidecar_stops() -> None:
-    async def test(world: World) -> None:
-        world.requests.accepted(ID, "orders")
-        await world.requests.close()
-        assert await world.known()
+async def test_unrecorded_calls_are_recorded_at_shutdown(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    with harness.faults.outage("store", checkout):
+        call_id = await checkout.send("orders")
+        await harness.settle()
 
-    run(test)
+    await checkout.stop()
 
-
-def test_what_another_instance_is_just_accepting_is_looked_for_twice() -> None:
-    async def test(world: World) -> None:
-        asked = world.store.asked
-        exchange = OneExchange("GET", f"/v1/requests/{ID}")
-        world.requests.handle(exchange, exchange.carried, exchange.request.target)
-        await until(lambda: world.store.asked > asked)
-        await world.mark()
-        assert (await exchange.answer()).status == 202
-
-    run(test)
+    assert (await (await harness.start_client("checkout")).result(call_id)).status == 202
 
 
-# --- cancelling -------------------------------------------------------------------------------------------------------------------------
+async def test_call_that_a_replica_has_just_accepted_is_found(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+    replica = await harness.start_client("checkout")
+    await checkout.send("orders")
+    await harness.settle()
+    call_id = await checkout.send("orders")  # waits for the next batch
+    assert await harness.store.request("checkout", call_id) is None
+
+    assert (await replica.result(call_id)).status == 202
 
 
-def test_what_has_not_started_is_cancelled() -> None:
-    async def test(world: World) -> None:
-        await world.mark()
-        assert (await world.ask(method="DELETE")).status == 204
-        assert await world.store.start("orders", [ID]) == [False]
-        gone = await world.ask()
-        assert (gone.status, field(gone, "meshq-request-status"), field(gone, "meshq-request-reason")) == (
-            410,
-            "failed",
-            "cancelled",
-        )
-        assert "cancelled" in json.loads(gone.body)["detail"]
-        assert (await world.ask(method="DELETE")).status == 204, "twice is as good as once"
-
-    run(test)
+# --- cancellation -----------------------------------------------------------------------------------------------------
 
 
-def test_also_before_the_store_was_told_of_it() -> None:
-    async def test(world: World) -> None:
-        world.requests.accepted(ID, "orders")
-        assert (await world.ask(method="DELETE")).status == 204
-        await world.requests.close()
-        assert (await world.ask()).status == 410, "the mark that comes after it changes nothing"
+@pytest.mark.parametrize("recorded", [True, False])
+async def test_call_that_has_not_started_can_be_cancelled(harness: Harness, recorded: bool) -> None:
+    orders, checkout = await start_pods(harness)
+    outage = harness.faults.outage("store", checkout, method="accepted")
+    if recorded:
+        outage.end()
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "5s"})
+    await harness.settle()
 
-    run(test)
+    assert await cancel(checkout, call_id) == 204
+
+    outage.end()
+    for _ in ("before its delivery", "afterwards"):
+        assert outcome(await checkout.result(call_id)) == (410, "failed", "cancelled")
+        assert await cancel(checkout, call_id) == 204
+        await asyncio.sleep(6)
+    assert (orders.app.requests, await harness.depth("meshq.orders.v1.work")) == ([], (0, 0))
 
 
-def test_what_has_started_or_is_done_cannot_be_cancelled() -> None:
-    async def test(world: World) -> None:
-        await world.mark()
-        assert await world.store.start("orders", [ID]) == [True]
-        started = await world.ask(method="DELETE")
-        assert (started.status, field(started, "content-type")) == (409, "application/problem+json")
-        assert (await world.ask()).status == 202
-        await world.complete()
-        assert (await world.ask(method="DELETE")).status == 409
-        world.clock.advance(Keeping().result)
-        assert (await world.ask(method="DELETE")).status == 409
+async def test_started_or_finished_call_cannot_be_cancelled(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    call_id = await checkout.send("orders")
+    request = await orders.app.next_request()
 
-    run(test)
+    assert (await cancel(checkout, call_id), (await checkout.result(call_id)).status) == (409, 202)
+    request.respond(201)
+    await asyncio.sleep(61)  # the store no longer marks it as started
+    assert (await cancel(checkout, call_id), (await checkout.result(call_id)).status) == (409, 201)

@@ -1,106 +1,104 @@
-"""What a sidecar is in the names that it answers for, from its settings and the pod's resolv.conf."""
+"""MESHQ_DNS_CAPTURE: which of the cluster's host names the sidecar treats as services of the mesh."""
 
 import logging
-from dataclasses import replace
 
 import pytest
 
-from meshq.core.errors import Code, Refused
-from meshq.core.instances import EMPTY
-from meshq.core.policy import Policy
-from meshq.dns.resolv import ClusterZone
-from meshq.settings import Settings, load
-from meshq_sidecar.outbound.names import Naming, zone_of
-from tests.support.rigs.dns_rig import instance, picture
+import meshq_sidecar.app
+from meshq.dns.resolv import read_resolv_conf
+from meshq.settings import load
+from meshq_sidecar.outbound.names import zone_of
+from tests.support.harness import Harness, Pod
 
-SEARCH = ("shop.svc.cluster.local", "svc.cluster.local", "cluster.local")
+SEARCH = "search shop.svc.cluster.local svc.cluster.local cluster.local\n"
 
 
-def settings(**more: str) -> Settings:
-    given = {
-        "service": "app",
-        "service_version": "1.0.0",
-        "broker_url": "embedded:",
-        "registry_url": "embedded:",
-        **more,
-    }
-    return load({f"MESHQ_{name.upper()}": value for name, value in given.items()})
+async def status_for_host(pod: Pod, host: str) -> int:
+    return (await pod.request("GET /", headers={"Host": host})).status
 
 
 @pytest.mark.parametrize(
-    ("more", "port"),
-    [({}, 3600), ({"port": "4000"}, 4000), ({"host_ports": "8080,80"}, 80), ({"host_ports": "8080,8081"}, 8080)],
+    ("capture", "status", "shown"), [("0", 421, None), ("1", 200, {"namespace": "shop", "domain": "cluster.local"})]
 )
-def test_where_the_mesh_is_reached_by_name(more: dict[str, str], port: int) -> None:
-    assert zone_of(settings(**more), (), v6=False).port == port
+async def test_cluster_names_are_services_only_with_capture(
+    harness: Harness, capture: str, status: int, shown: object
+) -> None:
+    checkout = await harness.start_client("checkout", MESHQ_DNS_CAPTURE=capture)
+    assert await status_for_host(checkout, "orders.shop") == 421
+    (await harness.start("orders")).app.respond_with(200)
+
+    for host in ("orders", "orders.shop", "orders.shop.svc", "orders.shop.svc.cluster.local"):
+        assert await status_for_host(checkout, host) == status, host
+    for host in ("orders.other", "billing.shop", "checkout.shop"):
+        assert await status_for_host(checkout, host) == 421, host
+    dns = (await checkout.status())["dns"]
+    assert dns == {"port": checkout.dns_port, "resolvers": [], "capture": shown, "fault": "ok"}
 
 
-def test_without_capture_the_clusters_names_are_the_clusters() -> None:
-    naming = Naming(zone_of(settings(), SEARCH, v6=False), lambda: picture(orders=(1,)))
-    assert naming.zone.cluster is None
-    assert naming.captured("orders") is None
-    assert naming.as_json(53, ["10.96.0.10"]) == {"port": 53, "resolvers": ["10.96.0.10"], "capture": None}
+async def test_cluster_name_is_unavailable_before_the_first_registry_snapshot(harness: Harness) -> None:
+    harness.faults.outage("registry")
+    checkout = harness.create("checkout", app=False, MESHQ_DNS_CAPTURE="1", MESHQ_PASSTHROUGH="legacy")
+    await checkout.start()
+
+    assert [await status_for_host(checkout, host) for host in ("orders.shop", "legacy", "example.com")] == [
+        503,
+        421,
+        421,
+    ]
 
 
-def test_with_capture_they_are_the_meshs() -> None:
-    seen = picture(orders=(1,))
-    naming = Naming(zone_of(settings(dns_capture="1"), SEARCH, v6=False), lambda: seen)
-    assert naming.captured("orders.shop") == "orders"
-    assert naming.captured("billing.shop") is None
-    seen = picture(billing=(1,))
-    assert naming.captured("billing.shop") == "billing"
-    assert naming.as_json(53, [])["capture"] == {"namespace": "shop", "domain": "cluster.local"}
-
-
-def test_a_captured_service_that_nobody_serves_may_have_left_the_mesh() -> None:
-    served = instance("orders", "a")
-    allows = Policy("closed", allow=frozenset({"shop"}))
-    seen = replace(picture(served, asleep=(1,), closed=(1,)), policies={"closed": allows})
-    zone = zone_of(settings(dns_capture="1"), SEARCH, v6=False)
-    found = {
-        name: Naming(zone, lambda: seen, "app").deserted(name) for name in ("orders", "asleep", "closed", "legacy")
-    }
-    assert found == {"orders": None, "asleep": "asleep.shop.svc.cluster.local", "closed": None, "legacy": None}
-    assert Naming(zone, lambda: seen, "shop").deserted("closed") == "closed.shop.svc.cluster.local"
-    assert Naming(zone_of(settings(), SEARCH, v6=False), lambda: seen, "app").deserted("asleep") is None
-
-
-def test_before_the_first_picture_nobody_knows_what_is_captured() -> None:
-    zone = zone_of(settings(dns_capture="1", passthrough="legacy"), SEARCH, v6=False)
-    naming = Naming(zone, lambda: EMPTY)
-    with pytest.raises(Refused) as refused:
-        naming.captured("orders.shop")
-    assert refused.value.problem.code is Code.UNAVAILABLE
-    assert naming.captured("legacy") is None
-    assert naming.captured("example.com") is None
-
-
-def test_the_broker_and_the_registry_are_never_captured() -> None:
-    zone = zone_of(
-        settings(
-            dns_capture="1",
-            broker_url="amqp://orders:secret@rabbit-0.rabbit:5672,rabbit.shop.svc.cluster.local/x",
-            registry_url="redis://:secret@Redis:6379/0",
-            passthrough="legacy.shop:8080,example.com",
-        ),
-        SEARCH,
-        v6=False,
+async def test_broker_registry_and_passthrough_hosts_are_never_captured(harness: Harness) -> None:
+    services = ("rabbit", "redis", "legacy", "orders")
+    for service in services:
+        (await harness.start(service)).app.respond_with(200)
+    checkout = await harness.start_client(
+        "checkout",
+        MESHQ_DNS_CAPTURE="1",
+        MESHQ_BROKER_URL="amqp://checkout:secret@rabbit-0.rabbit:5672,rabbit.shop.svc.cluster.local/x",
+        MESHQ_REGISTRY_URL="redis://:secret@Redis:6379/0",
+        MESHQ_PASSTHROUGH="legacy.shop:8080,example.com",
     )
-    assert zone.spared == {"rabbit", "redis", "legacy"}
-    seen = picture(redis=(1,), orders=(1,))
-    naming = Naming(zone, lambda: seen)
-    assert naming.captured("redis.shop.svc.cluster.local") is None
-    assert naming.captured("orders.shop.svc.cluster.local") == "orders"
+
+    assert [await status_for_host(checkout, f"{service}.shop.svc") for service in services] == [421, 421, 421, 200]
 
 
-def test_what_may_be_a_mistake_is_said(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.WARNING)
-    chosen = settings(dns_capture="1")
-    naming = Naming(zone_of(chosen, (), v6=False), lambda: EMPTY)
-    assert naming.zone.cluster == ClusterZone(None)
-    naming.say_what_is_missing(chosen, [])
-    assert [word in caplog.text for word in ("no resolver", "no search list", "without MESHQ_HOST_PORTS")] == [True] * 3
-    caplog.clear()
-    chosen = settings(dns_capture="1", host_ports="80")
-    Naming(zone_of(chosen, SEARCH, v6=False), lambda: EMPTY).say_what_is_missing(chosen, ["10.96.0.10"])
-    assert not caplog.text
+@pytest.fixture(autouse=True)
+def _private_cache(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A sidecar with a Redis URL caches its registry snapshot on the disk."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
+
+
+@pytest.mark.parametrize(
+    ("resolv_conf", "host_ports", "expected"),
+    [
+        (SEARCH + "nameserver 10.96.0.10\n", {"MESHQ_HOST_PORTS": "80"}, []),
+        (SEARCH, {"MESHQ_HOST_PORTS": "80"}, ["no resolver"]),
+        ("nameserver 10.96.0.10\n", {"MESHQ_HOST_PORTS": "80"}, ["no search list"]),
+        (SEARCH + "nameserver 10.96.0.10\n", {}, ["MESHQ_HOST_PORTS"]),
+    ],
+)
+async def test_incomplete_capture_configuration_is_logged(
+    harness: Harness, resolv_conf: str, host_ports: dict[str, str], expected: list[str]
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(meshq_sidecar.app, "system_resolv_conf", lambda: read_resolv_conf(resolv_conf))
+        await harness.start_client("checkout", MESHQ_DNS_CAPTURE="1", **host_ports)
+
+    warnings = [record.getMessage() for record in harness.logs if record.levelno == logging.WARNING]
+    assert all(part in warning for part, warning in zip(expected, warnings, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("settings", "port"),
+    [
+        ({}, 3600),
+        ({"MESHQ_PORT": "4000"}, 4000),
+        ({"MESHQ_HOST_PORTS": "8080,80"}, 80),
+        ({"MESHQ_HOST_PORTS": "8080,8081"}, 8080),
+    ],
+)
+def test_srv_records_prefer_port_80_then_the_first_host_port(settings: dict[str, str], port: int) -> None:
+    required = {"MESHQ_SERVICE": "checkout", "MESHQ_SERVICE_VERSION": "1.0.0"}
+    servers = {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
+
+    assert zone_of(load(required | servers | settings), (), v6=False).port == port

@@ -1,393 +1,398 @@
-"""The app's calls out: by which way ever, one that nobody waits for goes to the sender, any other to the caller; and the
-sidecar's own API is changed by nobody who only fetches a URL."""
+"""The sidecar's ports for the application: addressing modes, Host and Origin checks, the token and CSRF protection."""
 
-import asyncio
-import json
-from collections.abc import Callable
-from dataclasses import fields
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
 
-from meshq.core.call import Call, Durable
-from meshq.core.errors import Refused
-from meshq.core.http import Carried, Headers, HttpResponse
-from meshq.core.names import parse_version
-from meshq.core.selectors import parse_address
-from meshq.ports import Exchange, HttpHandler
-from meshq.settings import Settings
-from meshq_sidecar.api.routes import OwnApi
-from meshq_sidecar.outbound.entry import Outbound
-from tests.support.fakes.exchange import OneExchange, field
+from tests.support.harness import Harness, Pod
 
-ASYNC = (b"Meshq-Async", b"1")
-WISH = (b"Prefer", b"respond-async")
-API = (b"Meshq-Api", b"1")
+INTERCEPT_PORT, HOST_PORT = 8081, 80
+TOKEN = "s3cret-s3cret-s3cret"
+Headers = dict[str, str]
 
-
-class Sent:
-    """Takes calls and answers none."""
-
-    def __init__(self) -> None:
-        self.calls: list[Call] = []
-        self.given_up = 0
-
-    def call(self, call: Call, done: Callable[[HttpResponse], None]) -> Callable[[], None]:
-        self.calls.append(call)
-        return self._give_up
-
-    def _give_up(self) -> None:
-        self.given_up += 1
+MODES: dict[str, tuple[str, str, int | None]] = {
+    "path": ("/v1/call/orders@2/a?b", "localhost:3600", None),
+    "host": ("/a?b", "v2.orders.mesh", None),
+    "proxy": ("http://v2.orders.mesh/a?b", "v2.orders.mesh", None),
+    "port": ("/a?b", "localhost:8081", INTERCEPT_PORT),
+    "name": ("/a?b", "v2.orders.mesh", HOST_PORT),
+}
+"""Addressing mode -> request target, Host header and port (None: MESHQ_PORT) of a call to version 2 of `orders`."""
 
 
-class Named:
-    """As much of Naming as is asked for here."""
-
-    captured = {"orders": "orders", "orders.shop": "orders", "asleep": "asleep", "asleep.shop": "asleep"}.get
-    deserted = {"asleep": "asleep.shop.svc.cluster.local"}.get
-
-
-def served(handle: HttpHandler, exchange: OneExchange) -> None:
-    """As the server does."""
-    try:
-        handle(exchange)
-    except Refused as refused:
-        exchange.respond(refused.problem.as_response())
+async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    """Start `orders` 2.0.0, which responds with 200, and a caller that has every addressing mode."""
+    orders = await harness.start("orders", "2.0.0")
+    orders.app.respond_with(200)
+    ports = {"MESHQ_INTERCEPT": f"{INTERCEPT_PORT}=orders@2", "MESHQ_HOST_PORTS": str(HOST_PORT)}
+    return orders, await harness.start_client("checkout", MESHQ_DNS_CAPTURE="1", **ports, **settings)
 
 
-class World:
-    def __init__(self, token: str = "", *, pages: bool = False) -> None:
-        self.caller = Sent()
-        self.handled: list[tuple[str, bytes]] = []
-        self.offered: list[tuple[str, int, bytes, Callable[[], None]]] = []
-        handlers = {each.name: self._handler(each.name) for each in fields(OwnApi) if each.name != "has_token"}
-        api = OwnApi(has_token=bool(token), **handlers)
-        settings = Settings(
-            service="shop",
-            service_version=parse_version("1.0.0"),
-            broker_url="embedded:",
-            registry_url="embedded:",
-            intercept={8081: parse_address("billing@1")},
-            api_token=token,
-            origins="local" if pages else "any",
-        )
-        self.outbound = Outbound(settings, self.caller, api.handle, Named(), self)  # type: ignore[arg-type]
+def call(pod: Pod, mode: str, headers: Mapping[str, str] = {}, method: str = "POST") -> Any:
+    target, host, port = MODES[mode]
+    return pod.request(f"{method} {target}", port=port, headers={"Host": host, **headers}, body=b"body")
 
-    def offer(self, exchange: Exchange, *offered: Any) -> None:
-        """As PassThrough does."""
-        self.offered.append(offered)
 
-    def _handler(self, name: str) -> Callable[[Exchange, Carried, bytes], None]:
-        def handle(exchange: Exchange, carried: Carried, target: bytes) -> None:
-            self.handled.append((name, target))
-            exchange.respond(HttpResponse(200, []))
-
-        return handle
-
-    def ask(self, method: str, target: str, headers: Headers | None = None, port: int | None = None) -> OneExchange:
-        exchange = OneExchange(method, target, headers, b"body")
-        served(self.outbound.handle if port is None else self.outbound.handle_intercepted(port), exchange)
-        return exchange
-
-    def answer(self, method: str, target: str, *headers: tuple[bytes, bytes]) -> HttpResponse:
-        return asyncio.run(self.ask(method, target, [*headers]).answer())
+# --- addressing modes -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("target", "host", "port", "service"),
-    [
-        ("/v1/call/orders@2/a?b", b"localhost:3600", None, "orders@2"),
-        ("/a?b", b"v2.orders.mesh", None, "orders@2"),
-        ("http://v2.orders.mesh/a?b", b"v2.orders.mesh", None, "orders@2"),
-        ("/a?b", b"localhost:8081", 8081, "billing@1"),
-    ],
+    ("mode", "route"),
+    [("path", "/v1/call/{address}/{path}"), ("host", "host"), ("proxy", "proxy"), ("port", "port"), ("name", "host")],
 )
-def test_by_every_way_in_a_call_may_be_durable(target: str, host: bytes, port: int | None, service: str) -> None:
-    world = World()
-    waited = world.ask("POST", target, [(b"Host", host)], port)
-    durable = world.ask("POST", target, [(b"Host", host), ASYNC, (b"Meshq-Delay", b"1s")], port)
-    assert [(call.address, call.target, call.durable) for call in world.caller.calls] == [
-        (parse_address(service), b"/a?b", None),
-        (parse_address(service), b"/a?b", Durable(delay=1)),
-    ]
-    waited.hang_up()
-    durable.hang_up()
-    assert world.caller.given_up == 2
+async def test_every_addressing_mode_carries_both_kinds_of_call(harness: Harness, mode: str, route: str) -> None:
+    orders, checkout = await start_pods(harness)
+    await harness.start("orders", "3.0.0")  # gets the call if the version is lost
+
+    assert (await call(checkout, mode)).status == 200
+    assert (await call(checkout, mode, {"Meshq-Async": "1"})).status == 202
+    await harness.until(lambda: len(orders.app.requests) == 2)
+
+    for request in orders.app.requests:
+        assert (request.method, request.target, request.body) == ("POST", "/a?b", b"body")
+        assert request.headers["Host"] == MODES[mode][1]
+        assert request.headers.get("X-Forwarded-Prefix") == ("/v1/call/orders@2" if mode == "path" else None)
+    assert await checkout.metric("meshq_outbound_requests_total", service="orders", route=route) == 2
 
 
 @pytest.mark.parametrize(
-    ("target", "host", "port", "durable"),
-    [
-        ("/v1/call/orders/a", b"localhost:3600", None, True),
-        ("/a", b"orders.mesh", None, True),
-        ("http://orders.mesh/a", b"orders.mesh", None, False),
-        ("/a", b"localhost:8081", 8081, False),
-    ],
+    ("mode", "status"), [("path", 202), ("host", 202), ("proxy", 200), ("port", 200), ("name", 200)]
 )
-def test_a_wish_is_for_the_mesh_only_where_the_caller_knows_it(
-    target: str, host: bytes, port: int | None, durable: bool
-) -> None:
-    world = World()
-    world.ask("POST", target, [(b"Host", host), WISH], port)
-    (call,) = world.caller.calls
-    assert (call.durable is not None) is durable
-    assert WISH in call.headers
+async def test_prefer_header_is_ignored_in_modes_for_unmodified_apps(harness: Harness, mode: str, status: int) -> None:
+    orders, checkout = await start_pods(harness)
+
+    assert (await call(checkout, mode, {"Prefer": "respond-async"})).status == status
+
+    (request,) = await harness.until(lambda: orders.app.requests)
+    assert request.headers["Prefer"] == "respond-async"
 
 
-def test_the_path_way_has_a_prefix_and_the_callers_host() -> None:
-    world = World()
-    world.ask("GET", "/v1/call/orders@%5E2/a?b", [(b"Host", b"localhost:3600")])
-    world.ask("GET", "/a?b", [(b"Host", b"orders.localhost")])
-    by_path, by_host = world.caller.calls
-    assert (by_path.prefix, by_path.headers[0]) == (b"/v1/call/orders@%5E2", (b"Host", b"localhost:3600"))
-    assert (by_host.prefix, by_host.headers[0]) == (b"", (b"Host", b"orders.localhost"))
+async def test_prefix_keeps_the_callers_spelling_of_the_address(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+
+    assert (await checkout.call("orders@%5E2", "GET /a")).status == 200
+
+    assert orders.app.requests[0].headers["X-Forwarded-Prefix"] == "/v1/call/orders@%5E2"
 
 
-class TestNamed:
-    """The ports of MESHQ_HOST_PORTS."""
+async def test_domain_setting_replaces_the_mesh_domain(harness: Harness) -> None:
+    _, checkout = await start_pods(harness, MESHQ_DOMAIN="internal")
 
-    def ask(
-        self, target: str, *headers: tuple[bytes, bytes], method: str = "GET", token: str = ""
-    ) -> tuple[World, OneExchange]:
-        world, exchange = World(token, pages=True), OneExchange(method, target, [*headers], b"")
-        served(world.outbound.handle_named, exchange)
-        return world, exchange
-
-    @pytest.mark.parametrize(
-        ("target", "host", "service"),
-        [
-            ("/a?b", b"orders.mesh", "orders"),
-            ("/a?b", b"V2.Orders.Mesh:8080", "orders@2"),
-            ("/a?b", b"orders.localhost:80", "orders"),
-            ("/a?b", b"orders", "orders"),
-            ("/a?b", b"ORDERS.shop.:80", "orders"),
-            ("http://orders.shop/a?b", b"orders.shop", "orders"),
-        ],
-    )
-    def test_a_service_by_its_name(self, target: str, host: bytes, service: str) -> None:
-        world, _ = self.ask(target, (b"Host", host), token="secret")
-        (call,) = world.caller.calls
-        assert (call.address, call.target) == (parse_address(service), b"/a?b")
-        assert (b"Host", host) in call.headers
-
-    @pytest.mark.parametrize(
-        ("target", "host", "code"),
-        [
-            ("/v1/self", b"localhost", "misdirected"),
-            ("/v1/self", b"127.0.0.1:80", "misdirected"),
-            ("/", b"billing.shop", "misdirected"),
-            ("/", b"evil.example", "misdirected"),
-            ("/", b"", "misdirected"),
-            ("http://evil.example/", b"evil.example", "misdirected"),
-            ("https://orders.shop/", b"orders.shop", "misdirected"),
-            ("http://[/", b"orders.shop", "bad-request"),
-            ("/", b"a_b.mesh", "bad-address"),
-        ],
-    )
-    def test_nobody_else(self, target: str, host: bytes, code: str) -> None:
-        world, exchange = self.ask(target, (b"Host", host))
-        assert field(exchange.responses[0], "meshq-error") == code
-        assert not world.caller.calls
-
-    @pytest.mark.parametrize(("host", "port"), [(b"asleep.shop", 80), (b"asleep:8080", 8080)])
-    def test_one_that_nobody_serves_is_looked_for_in_the_cluster_first(self, host: bytes, port: int) -> None:
-        world, _ = self.ask("/a?b", (b"Host", host))
-        ((elsewhere, at, target, refused),) = world.offered
-        assert (elsewhere, at, target, world.caller.calls) == ("asleep.shop.svc.cluster.local", port, b"/a?b", [])
-        refused()
-        (call,) = world.caller.calls
-        assert (call.address, call.target) == (parse_address("asleep"), b"/a?b")
-
-    def test_no_tunnel(self) -> None:
-        _, exchange = self.ask("orders.mesh:80", (b"Host", b"orders.mesh"), method="CONNECT")
-        assert exchange.responses[0].status == 421
-
-    @pytest.mark.parametrize(
-        ("origin", "status"),
-        [
-            (b"http://evil.example", 403),
-            (b"null", 403),
-            (b"https://orders.shop", 403),
-            (b"http://orders.shop:80", None),
-        ],
-    )
-    def test_pages_of_the_mesh_only(self, origin: bytes, status: int | None) -> None:
-        world, exchange = self.ask("/", (b"Host", b"orders.mesh"), (b"Origin", origin))
-        assert [response.status for response in exchange.responses] == ([] if status is None else [status])
-        assert len(world.caller.calls) == (status is None)
+    assert (await checkout.request("GET /", headers={"Host": "orders.internal"})).status == 200
+    assert (await checkout.request("GET /", headers={"Host": "orders.mesh"})).error == "misdirected"
 
 
-PAGE = (b"Origin", b"https://shop.example.com")
-"""Sent by the page itself, or passed on by an app that has it from its own caller."""
-PREFLIGHT = (b"Access-Control-Request-Method", b"POST")
+async def test_intercepted_port_ignores_the_host_and_the_api_paths(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+
+    for target in ("/v1/self", "http://billing.mesh/a?b"):
+        await checkout.request(f"GET {target}", port=INTERCEPT_PORT, headers={"Host": "billing.mesh"})
+
+    assert [request.target for request in orders.app.requests] == ["/v1/self", "/a?b"]
 
 
-@pytest.mark.parametrize("port", [None, 8081])
-class TestPages:
-    """Of MESHQ_ORIGINS."""
+async def test_invalid_control_header_is_rejected(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
 
-    def status(self, port: int | None, *headers: tuple[bytes, bytes], pages: bool = True, method: str = "POST") -> int:
-        """Of the sidecar's own answer; 0 where the call goes on."""
-        world = World(pages=pages)
-        host = () if any(name == b"Host" for name, _ in headers) else ((b"Host", b"localhost:3600"),)
-        exchange = world.ask(method, "/v1/call/orders/", [*host, *headers], port)
-        assert len(world.caller.calls) + len(exchange.responses) == 1
-        return sum(response.status for response in exchange.responses)
-
-    @pytest.mark.parametrize(
-        "sent",
-        [
-            [PAGE],
-            [(b"Origin", b"null")],
-            [(b"Sec-Fetch-Site", b"cross-site")],
-            [(b"Host", b"[::ffff:7f00:1]:3600")],
-            [PAGE, (b"Content-Type", b"text/plain;application/json")],
-            [PAGE, (b"Authorization", b"Basic YTpi")],
-            [PAGE, (b"Cookie", b"a=b"), (b"X-Requested-With", b"x")],
-        ],
-    )
-    def test_a_page_from_elsewhere(self, port: int | None, sent: Headers) -> None:
-        assert self.status(port, *sent) == 403
-        assert self.status(port, *sent, pages=False) == 0, "in a pod there are none"
-
-    @pytest.mark.parametrize(
-        "proof",
-        [
-            (b"Content-Type", b"application/json; charset=utf-8"),
-            (b"authorization", b"bearer abc"),
-            (b"traceparent", b"x"),
-            (b"Forwarded", b"for=1.2.3.4"),
-            (b"X-Forwarded-For", b"1.2.3.4"),
-            (b"Idempotency-Key", b"k"),
-            (b"Meshq-Timeout", b"1s"),
-        ],
-    )
-    def test_an_app_that_passes_on_its_callers_origin(self, port: int | None, proof: tuple[bytes, bytes]) -> None:
-        assert self.status(port, PAGE, proof) == 0
-        assert self.status(port, PAGE, proof, PREFLIGHT, method="OPTIONS") == 403
-
-    @pytest.mark.parametrize(
-        "sent",
-        [
-            (b"Origin", b"http://localhost:5173"),
-            (b"Origin", b"http://orders.mesh"),
-            (b"Sec-Fetch-Site", b"none"),
-            (b"Sec-Fetch-Site", b"same-site"),
-        ],
-    )
-    def test_a_page_of_this_machine(self, port: int | None, sent: tuple[bytes, bytes]) -> None:
-        assert self.status(port, sent) == 0
-        assert self.status(port, sent, PREFLIGHT, method="OPTIONS") == 0
-
-    def test_a_host_from_elsewhere(self, port: int | None) -> None:
-        """A gateway passes it on, and a page can come by a name of its own."""
-        host = (b"Host", b"shop.example.com")
-        assert self.status(port, host) == (421 if port is None else 403)
-        assert self.status(port, host, pages=False) == 0
-        if port is not None:
-            assert self.status(port, host, (b"X-Forwarded-For", b"1.2.3.4")) == 0
+    for mode in MODES:
+        response = await call(checkout, mode, {"Meshq-Async": "1", "Meshq-Delay": "soon"})
+        assert (response.status, response.error) == (400, "bad-header"), mode
 
 
-def test_only_calls_and_events_take_any_host() -> None:
-    world, host = World(), (b"Host", b"shop.example.com")
-    assert world.answer("POST", "/v1/publish/a.b", host).status == 200
-    for target in ("/v1/self", "/v1/services", "/", "/v1/requests/abc"):
-        assert world.answer("GET", target, host).status == 421
+# --- Host validation --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("pages", [False, True])
-def test_an_app_that_passes_on_its_own_mesh_host_name_does_not_call_itself(pages: bool) -> None:
-    world, host = World(pages=pages), (b"Host", b"shop.mesh")
-    world.ask("GET", "/v1/call/orders/a", [host])
-    (call,) = world.caller.calls
-    assert (call.address, call.target) == (parse_address("orders"), b"/a")
-    world.ask("POST", "/v1/publish/a.b", [host])
-    assert world.handled == [("publish", b"/v1/publish/a.b")]
+@pytest.mark.parametrize("port", [None, HOST_PORT])
+async def test_host_header_selects_the_service(harness: Harness, port: int | None) -> None:
+    orders, checkout = await start_pods(harness)
+    hosts = ["orders.mesh", "V2.Orders.Mesh:8080", "orders.localhost:80", "orders", "ORDERS.shop.:80"]
+    requests = [*(("/a?b", host) for host in hosts), ("http://orders.shop/a?b", "orders.shop")]
+
+    for target, host in requests:
+        assert (await checkout.request(f"GET {target}", port=port, headers={"Host": host})).status == 200, host
+
+    assert [(r.target, r.headers["Host"]) for r in orders.app.requests] == [("/a?b", host) for _, host in requests]
 
 
-@pytest.mark.parametrize("target", ["/a?b", "http://orders.shop/a?b"])
-def test_captured_names_are_taken_on_the_sidecars_own_port_too(target: str) -> None:
-    world = World()
-    world.ask("GET", target, [(b"Host", b"orders.shop")])
-    (call,) = world.caller.calls
-    assert (call.address, call.target) == (parse_address("orders"), b"/a?b")
+@pytest.mark.parametrize("port", [None, HOST_PORT])
+async def test_host_outside_the_mesh_is_rejected(harness: Harness, port: int | None) -> None:
+    orders, checkout = await start_pods(harness)
+
+    for target, host, error in [
+        ("/", "evil.example", "misdirected"),
+        ("/", "orders.mesh.evil.example", "misdirected"),
+        ("/", "billing.shop", "misdirected"),
+        ("/v1/self", "localhost.evil.example", "misdirected"),
+        ("/v1/self", "10.0.0.1", "misdirected"),
+        ("http://evil.example/", "evil.example", "misdirected"),
+        ("http://evil.example/v1/call/orders/", "evil.example", "misdirected"),
+        ("https://orders.mesh/", "orders.mesh", "misdirected"),
+        ("http://orders.mesh:99999/", "orders.mesh:99999", "bad-request"),
+        ("/", "a_b.mesh", "bad-address"),
+    ]:
+        response = await checkout.request(f"GET {target}", port=port, headers={"Host": host})
+        assert response.error == error, (target, host)
+
+    assert not orders.app.requests
 
 
-def test_a_bad_field_is_answered() -> None:
-    answer = World().answer("POST", "/v1/call/orders/", ASYNC, (b"Meshq-Delay", b"soon"))
-    assert (answer.status, field(answer, "meshq-error")) == (400, "bad-header")
+async def test_host_ports_never_serve_the_sidecar_api(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+
+    for target, host in [
+        ("/v1/self", "localhost"),
+        ("/v1/self", "127.0.0.1:80"),
+        ("/v1/self", ""),
+        ("/v1/call/orders/", "localhost"),
+        ("http://localhost/v1/self", "localhost"),
+    ]:
+        assert (await checkout.request(f"GET {target}", port=HOST_PORT, headers={"Host": host})).status == 421, host
+
+    assert not orders.app.requests
 
 
-@pytest.mark.parametrize(
-    ("method", "target", "handler"),
-    [
-        ("POST", "/v1/publish/a.b@1?c", "publish"),
-        ("GET", "/v1/requests/abc", "requests"),
-        ("DELETE", "/v1/requests/abc", "requests"),
-        ("GET", "/v1/subscriptions", "subscriptions"),
-        ("PUT", "/v1/subscriptions/a", "subscriptions"),
-        ("POST", "/v1/self/drain", "drain"),
-        ("GET", "/v1/self/drain/wait?timeout=1s", "drain_wait"),
-    ],
-)
-def test_each_path_has_its_handler(method: str, target: str, handler: str) -> None:
-    world = World()
-    assert world.answer(method, target, API).status == 200
-    assert world.handled == [(handler, target.encode())]
+async def test_api_is_served_for_every_loopback_host(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+
+    for host in ("localhost:3600", "127.0.0.1", "[::1]:3600"):
+        for target in ("/v1/self", f"http://{host}/v1/self"):
+            response = await checkout.request(f"GET {target}", headers={"Host": host})
+            assert response.json()["service"] == "checkout", target
 
 
-CHANGES = [
-    ("DELETE", "/v1/requests/abc"),
-    ("PUT", "/v1/subscriptions/a"),
-    ("DELETE", "/v1/subscriptions/a"),
-    ("POST", "/v1/self/drain"),
-    ("POST", "/v1/self/pause"),
-    ("PATCH", "/v1/self"),
+async def test_only_calls_and_events_accept_a_foreign_host(harness: Harness) -> None:
+    """An app may forward the Host of its own caller. The other paths must resist DNS rebinding."""
+    _, checkout = await start_pods(harness)
+    host = {"Host": "shop.example.com"}
+
+    assert (await checkout.call("orders", headers=host)).status == 200
+    assert (await checkout.publish("orders.placed", headers=host)).status == 202
+    for target in ("/v1/self", "/v1/services", "/", "/v1/requests/abc", "/v1/subscriptions", "/v1/link"):
+        assert (await checkout.request(f"GET {target}", headers=host)).status == 421, target
+
+
+@pytest.mark.parametrize("origins", ["any", "local"])
+async def test_path_wins_over_a_forwarded_mesh_host(harness: Harness, origins: str) -> None:
+    _, checkout = await start_pods(harness, MESHQ_ORIGINS=origins)
+    host = {"Host": "checkout.mesh"}
+
+    assert (await checkout.call("orders", headers=host)).status == 200
+    assert (await checkout.publish("orders.placed", headers=host)).status == 202
+
+
+async def test_connect_is_rejected_on_every_port(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_PASSTHROUGH="partner.example")
+
+    for port in (None, INTERCEPT_PORT, HOST_PORT):
+        for host in ("orders.mesh:80", "partner.example:443"):
+            response = await checkout.request(f"CONNECT {host}", port=port, headers={"Host": host})
+            assert (response.status, response.error) == (421, "misdirected"), (port, host)
+
+    assert not orders.app.requests
+
+
+# --- MESHQ_ORIGINS ----------------------------------------------------------------------------------------------------
+
+PAGE = {"Origin": "https://shop.example.com"}
+PREFLIGHT = {"Access-Control-Request-Method": "POST"}
+FOREIGN_PAGES = [
+    PAGE,
+    {"Origin": "null"},
+    {"Origin": "http://localhost.evil.example"},
+    {"Origin": "http://a_b.mesh"},
+    {"Origin": "ftp://localhost"},
+    {"Origin": "https://orders.shop"},
+    {"Sec-Fetch-Site": "cross-site"},
+    PAGE | {"Content-Type": "text/plain;application/json"},
+    PAGE | {"Authorization": "Basic YTpi"},
+    PAGE | {"Cookie": "a=b", "X-Requested-With": "x"},
 ]
 
 
-@pytest.mark.parametrize(("method", "target"), CHANGES)
-@pytest.mark.parametrize("headers", [(), ((b"Meshq-Api", b"0"),), ((b"Meshq-Token", b"anything"),)])
-def test_the_sidecar_is_not_changed_by_the_way(method: str, target: str, headers: tuple[Any, ...]) -> None:
-    world = World()
-    answer = world.answer(method, target, *headers)
-    assert (answer.status, field(answer, "meshq-error")) == (403, "denied")
-    assert "Meshq-Api: 1" in json.loads(answer.body)["detail"]
-    assert not world.handled
+@pytest.mark.parametrize("mode", MODES)
+async def test_foreign_web_page_is_denied_if_origins_is_local(harness: Harness, mode: str) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
+
+    for headers in FOREIGN_PAGES:
+        response = await call(checkout, mode, headers)
+        assert (response.status, response.error) == (403, "denied"), headers
+
+    assert not orders.app.requests
 
 
-@pytest.mark.parametrize(("method", "target"), CHANGES)
-def test_where_there_is_a_token_it_is_enough_and_needed(method: str, target: str) -> None:
-    world = World(token="secret")
-    assert world.answer(method, target, API).status == 403
-    assert world.answer(method, target, (b"Meshq-Token", b"secret")).status != 403
+async def test_foreign_web_page_cannot_read_the_api_or_publish(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout", MESHQ_ORIGINS="local")
+
+    assert (await checkout.request("GET /v1/self", headers=PAGE)).status == 403
+    assert (await checkout.publish("orders.placed", headers=PAGE)).status == 403
 
 
-def test_what_is_read_and_what_is_sent_needs_no_such_field() -> None:
-    world = World()
-    for method, target in [
-        ("GET", "/v1/self"),
-        ("HEAD", "/v1/services"),
-        ("GET", "/v1/requests/abc"),
-        ("POST", "/v1/publish/a"),
+async def test_origin_is_not_checked_by_default(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+
+    for mode in MODES:
+        assert (await call(checkout, mode, PAGE)).status == 200, mode
+    assert (await call(checkout, "port", {"Host": "shop.example.com"})).status == 200
+
+
+@pytest.mark.parametrize("mode", ["path", "port", "name"])
+async def test_app_may_forward_a_foreign_origin_but_no_preflight(harness: Harness, mode: str) -> None:
+    _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
+
+    for needs_preflight in [
+        {"Content-Type": "application/json; charset=utf-8"},
+        {"authorization": "bearer abc"},
+        {"traceparent": "x"},
+        {"Forwarded": "for=1.2.3.4"},
+        {"X-Forwarded-For": "1.2.3.4"},
+        {"Idempotency-Key": "k"},
+        {"Meshq-Timeout": "1s"},
     ]:
-        assert world.answer(method, target).status == 200, target
+        headers = PAGE | needs_preflight
+        assert (await call(checkout, mode, headers)).status == 200, headers
+        assert (await call(checkout, mode, headers | PREFLIGHT, "OPTIONS")).status == 403, headers
+
+
+@pytest.mark.parametrize("mode", ["path", "port", "name"])
+async def test_local_web_page_is_allowed(harness: Harness, mode: str) -> None:
+    _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
+
+    for headers in [
+        {"Origin": "http://localhost:5173"},
+        {"Origin": "http://orders.mesh"},
+        {"Origin": "http://orders.shop:80"},
+        {"Sec-Fetch-Site": "none"},
+        {"Sec-Fetch-Site": "same-site"},
+    ]:
+        assert (await call(checkout, mode, headers)).status == 200, headers
+        assert (await call(checkout, mode, headers | PREFLIGHT, "OPTIONS")).status == 200, headers
+
+
+async def test_dns_rebinding_is_rejected_if_origins_is_local(harness: Harness) -> None:
+    _, checkout = await start_pods(harness, MESHQ_ORIGINS="local")
+    rebound, mapped = {"Host": "shop.example.com"}, {"Host": "[::ffff:7f00:1]:3600"}
+
+    assert (await call(checkout, "path", rebound)).status == 421
+    assert (await checkout.publish("orders.placed", headers=rebound)).status == 421
+    assert (await call(checkout, "port", rebound)).status == 403
+    assert (await call(checkout, "port", rebound | {"X-Forwarded-For": "1.2.3.4"})).status == 200
+    # Browsers send no Sec-Fetch-Site to this spelling of the loopback address.
+    assert (await call(checkout, "path", mapped)).status == 403
+    assert (await call(checkout, "port", mapped)).status == 403
+
+
+# --- MESHQ_API_TOKEN and the CSRF protection header -------------------------------------------------------------------
+
+CHANGES = {
+    "DELETE /v1/requests/abc": 404,
+    "PUT /v1/subscriptions/a": 400,
+    "DELETE /v1/subscriptions/a": 404,
+    "PATCH /v1/self": 200,
+    "POST /v1/self/pause": 200,
+    "POST /v1/self/resume": 200,
+    "POST /v1/self/drain": 202,
+}
+"""Request with an empty JSON object -> its status if it is allowed."""
+
+
+@pytest.mark.parametrize("mode", ["path", "host", "proxy"])
+async def test_call_needs_the_token_and_does_not_forward_it(harness: Harness, mode: str) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_API_TOKEN=TOKEN)
+
+    for headers in ({}, {"Meshq-Api": "1"}, *({"Meshq-Token": t} for t in ("", "wrong", TOKEN[:-1], TOKEN + "x"))):
+        response = await call(checkout, mode, headers)
+        assert (response.status, response.error) == (403, "denied"), headers
+    assert (await call(checkout, mode, {"Meshq-Token": TOKEN})).status == 200
+
+    (request,) = orders.app.requests
+    assert TOKEN not in request.headers.values()
+    assert not any(TOKEN.encode() in publication.body for publication in checkout.broker.published)
+
+
+async def test_every_api_path_needs_the_token(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout", MESHQ_API_TOKEN=TOKEN, MESHQ_PASSTHROUGH="partner.example")
+    reads = [f"GET /v1/{path}" for path in ("self", "services", "subscriptions", "requests/abc", "link")]
+
+    for operation in (*reads, "POST /v1/publish/orders.placed", *CHANGES):
+        assert (await checkout.api(operation)).status == 403, operation
+    assert (await checkout.request("GET http://partner.example/", headers={"Host": "partner.example"})).status == 403
+
+
+@pytest.mark.parametrize("mode", ["port", "name"])
+async def test_ports_for_unmodified_apps_need_no_token(harness: Harness, mode: str) -> None:
+    _, checkout = await start_pods(harness, MESHQ_API_TOKEN=TOKEN)
+
+    assert (await call(checkout, mode)).status == 200
+
+
+async def test_change_without_the_csrf_header_is_denied(harness: Harness) -> None:
+    orders = await harness.start("orders")
+
+    for operation in CHANGES:
+        for headers in ({}, {"Meshq-Api": "0"}, {"Meshq-Token": "anything"}):
+            response = await orders.request(operation, headers=headers, json={})
+            assert (response.status, response.error) == (403, "denied"), (operation, headers)
+
+    assert "Meshq-Api: 1" in response.json()["detail"]
+    assert (await orders.status())["state"] == "ready"
 
 
 @pytest.mark.parametrize(
-    ("method", "target", "allow"),
-    [
-        ("GET", "/v1/self/drain", "POST"),
-        ("POST", "/v1/self/drain/wait", "GET, HEAD"),
-        ("DELETE", "/v1/services", "GET, HEAD"),
-    ],
+    ("settings", "headers"), [({}, {"Meshq-Api": "1"}), ({"MESHQ_API_TOKEN": TOKEN}, {"Meshq-Token": TOKEN})]
 )
-def test_a_method_that_a_path_has_not(method: str, target: str, allow: str) -> None:
-    answer = World().answer(method, target, API)
-    assert (answer.status, field(answer, "allow")) == (405, allow)
+async def test_csrf_header_or_token_allows_changes(harness: Harness, settings: Headers, headers: Headers) -> None:
+    orders = await harness.start("orders", **settings)
+
+    statuses = {change: (await orders.request(change, headers=headers, json={})).status for change in CHANGES}
+
+    assert statuses == CHANGES
 
 
-@pytest.mark.parametrize("target", ["/", "/v1", "/v1/", "/v1/requests", "/v1/subscriptionsx", "/v1/self/x", "/v2/self"])
-def test_a_path_that_is_none(target: str) -> None:
-    answer = World().answer("GET", target)
-    assert (answer.status, field(answer, "content-type")) == (404, "application/problem+json")
+async def test_reads_need_no_csrf_header(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+
+    for operation in ("GET /v1/self", "HEAD /v1/self", "HEAD /v1/services", "GET /v1/subscriptions"):
+        assert (await checkout.request(operation)).status == 200, operation
+
+
+# --- paths and methods ------------------------------------------------------------------------------------------------
+
+
+async def test_wrong_method_gets_405_with_allow(harness: Harness) -> None:
+    orders = await harness.start("orders")
+
+    for operation, allow in [
+        ("GET /v1/self/drain", "POST"),
+        ("GET /v1/self/pause", "POST"),
+        ("GET /v1/self/resume", "POST"),
+        ("PUT /v1/self", "GET, HEAD, PATCH"),
+        ("POST /v1/self/drain/wait", "GET, HEAD"),
+        ("DELETE /v1/services", "GET, HEAD"),
+        ("POST /v1/link", "GET"),
+        ("POST /v1/requests/abc", "GET, HEAD, DELETE"),
+    ]:
+        response = await orders.api(operation)
+        assert (response.status, response.headers["Allow"]) == (405, allow), operation
+
+    assert (await orders.status())["state"] == "ready"
+
+
+async def test_unknown_path_gets_404(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+
+    for target in ("/", "/v1", "/v1/", "/v1/requests", "/v1/subscriptionsx", "/v1/self/x", "/v2/self"):
+        response = await checkout.request(f"GET {target}")
+        assert (response.status, response.headers["Content-Type"]) == (404, "application/problem+json"), target
+
+
+async def test_admin_port_is_read_only_and_has_no_api(harness: Harness) -> None:
+    """Every pod in the cluster can reach it."""
+    orders, checkout = await start_pods(harness)
+
+    for operation in ("GET /v1/self", "POST /v1/self/drain", "GET /v1/call/orders/", "POST /v1/publish/orders.placed"):
+        assert (await checkout.admin(operation, headers={"Meshq-Api": "1"})).status == 404, operation
+    response = await checkout.admin("POST /livez")
+
+    assert (response.status, response.headers["Allow"]) == (405, "GET, HEAD")
+    assert not orders.app.requests
