@@ -201,9 +201,12 @@ class Harness:
             self._control_port = await control.start(0)
         return self._control_port
 
-    async def control(self, operation: str, *, headers: Mapping[str, str] = {}, **options: Any) -> Response:
-        """Send a request to the control API, with the CSRF protection header."""
-        return await fetch(await self.control_port(), operation, headers={"Meshq-Api": "1", **headers}, **options)
+    async def control(
+        self, operation: str, *, headers: Mapping[str, str] = {}, csrf: bool = True, **options: Any
+    ) -> Response:
+        """Send a request to the control API, with the CSRF protection header unless `csrf` is false."""
+        headers = {"Meshq-Api": "1", **headers} if csrf else headers
+        return await fetch(await self.control_port(), operation, headers=headers, **options)
 
     async def cli(self, *arguments: str, stdin: str = "", **environment: str) -> CliResult:
         """Run `meshq` with these arguments against this mesh."""

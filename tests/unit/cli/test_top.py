@@ -7,14 +7,20 @@ from typing import Any
 import pytest
 from textual.pilot import Pilot
 
+from meshq.adapters.clock import SystemClock
+from meshq.adapters.embedded.broker import EmbeddedHub
+from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.cli.reach import ControlApi
 from meshq.cli.show import as_text
 from meshq.cli.top import views
 from meshq.cli.top.feed import Overview, Record
 from meshq.cli.top.screen import Confirmation, Rows, Top
+from meshq.control import SERVICE
+from meshq.control.app import Control, mesh_on
 from meshq.core import topology
-from meshq.core.instances import State
-from tests.support.rigs.control_mesh import ControlMesh, control_mesh
+from meshq.core.instances import Instance, State
+from meshq.core.names import parse_version
+from meshq.ports import Publication, QueueStats
 
 PATIENCE = 120.0
 LOOK_EVERY = 0.5
@@ -34,25 +40,50 @@ async def until(keys: Keys, good: Callable[[], bool]) -> None:
             await keys.pause(0.05)
 
 
-def told(story: Callable[[ControlMesh, Keys], Awaitable[None]]) -> None:
+class Servers:
+    """A broker and a registry in real time. Textual's threads and timers cannot run on the harness."""
+
+    def __init__(self) -> None:
+        self.clock = SystemClock()
+        self.hub = EmbeddedHub(None, self.clock)
+        self.registry = EmbeddedRegistry(self.clock, ttl_ms=3_600_000)  # no sidecar sends heartbeats
+        self.client = self.hub.connect("orders")
+
+    async def list_queues(self) -> list[QueueStats]:
+        return self.hub.stats(self.hub.queue_names)
+
+    def publish(self, key: str) -> None:
+        self.client.publish(Publication(topology.CALLS, key, b"x", "1", "call"), lambda _: None)
+
+    async def orders_state(self) -> State:
+        return (await self.registry.snapshot()).services["orders"].instances[0].state
+
+
+def run_top(test: Callable[[Servers, Keys], Awaitable[None]]) -> None:
     async def run() -> None:
-        async with control_mesh(look_every=LOOK_EVERY) as mesh:
-            mesh.register("orders", "host-a", "2.1.0")
-            mesh.register("billing", "host-b")
-            await mesh.client.declare(
-                topology.shared() + topology.service("orders.v2") + topology.service("billing.v1")
-            )
-            await mesh.put("orders.v2.work")
-            way = ControlApi(f"http://127.0.0.1:{mesh.port}", "the control API")
-            async with Top(way).run_test(size=(80, 24)) as keys:
+        servers = Servers()
+        await servers.client.open()
+        await servers.client.declare(topology.shared() + topology.service("orders.v2") + topology.service("billing.v1"))
+        servers.publish("orders.v2.work")
+        for service, name, version in (("orders", "host-a", "2.1.0"), ("billing", "host-b", "1.0.0")):
+            parsed = parse_version(version)
+            await servers.registry.register(Instance(service, name, parsed, (parsed.major,), State.READY))
+        mesh = mesh_on(servers.hub.connect(SERVICE), servers.registry, servers.list_queues, servers.clock, LOOK_EVERY)
+        control = Control(mesh, dict, look_every=LOOK_EVERY)
+        try:
+            api = ControlApi(f"http://127.0.0.1:{await control.start(0)}", "the control API")
+            async with Top(api).run_test(size=(80, 24)) as keys:
                 await until(keys, lambda: "orders" in shown(keys))
-                await story(mesh, keys)
+                await test(servers, keys)
+        finally:
+            await control.close()
+            await servers.hub.close()
 
     asyncio.run(run())
 
 
 def test_from_a_service_to_its_instance_to_a_pause() -> None:
-    async def story(mesh: ControlMesh, keys: Keys) -> None:
+    async def test(servers: Servers, keys: Keys) -> None:
         assert [line.split()[:2] for line in shown(keys).splitlines()[1:]] == [
             ["billing", "1.0.0"],
             ["orders", "2.1.0"],
@@ -63,24 +94,24 @@ def test_from_a_service_to_its_instance_to_a_pause() -> None:
         await until(keys, lambda: isinstance(keys.app.screen, Confirmation))
         await keys.press("n")
         await until(keys, lambda: not isinstance(keys.app.screen, Confirmation))
-        assert mesh.instance("orders", "host-a").state is State.READY
+        assert await servers.orders_state() is State.READY
         await keys.press("p")
         await until(keys, lambda: isinstance(keys.app.screen, Confirmation))
         await keys.press("y")
         await until(keys, lambda: "paused" in shown(keys))
-        assert mesh.instance("orders", "host-a").state is State.PAUSED
+        assert await servers.orders_state() is State.PAUSED
         assert isinstance(keys.app, Top)
         assert str(keys.app._detail()) == "paused by an operator until it is resumed"
 
-    told(story)
+    run_top(test)
 
 
 def test_queues_are_sorted_filtered_and_opened() -> None:
-    async def story(mesh: ControlMesh, keys: Keys) -> None:
+    async def test(servers: Servers, keys: Keys) -> None:
         await keys.press("2", "s")
         await until(keys, lambda: shown(keys).splitlines()[1].startswith("orders.v2"))
-        await mesh.put("billing.v1.work")
-        await mesh.put("billing.v1.work")
+        servers.publish("billing.v1.work")
+        servers.publish("billing.v1.work")
         await until(keys, lambda: shown(keys).splitlines()[1].startswith("billing.v1"))
         await keys.press("slash", *"ORD", "enter")
         await until(keys, lambda: "billing" not in shown(keys))
@@ -94,15 +125,15 @@ def test_queues_are_sorted_filtered_and_opened() -> None:
         await until(keys, lambda: "billing" in shown(keys))
         assert max(map(len, shown(keys).splitlines())) <= 80
 
-    told(story)
+    run_top(test)
 
 
 def test_without_colours_a_fault_can_be_told_from_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
 
-    async def story(mesh: ControlMesh, keys: Keys) -> None:
-        await mesh.client.declare(topology.service("mailer.v1"))
-        await mesh.put("mailer.v1.work")
+    async def test(servers: Servers, keys: Keys) -> None:
+        await servers.client.declare(topology.service("mailer.v1"))
+        servers.publish("mailer.v1.work")
         await keys.press("4")
         await until(keys, lambda: "× 1 message waits for mailer v1, and nothing takes it." in shown(keys))
         rows = keys.app.query_one(Rows)
@@ -110,7 +141,7 @@ def test_without_colours_a_fault_can_be_told_from_a_warning(monkeypatch: pytest.
         assert any(style.reverse for style in styles)
         assert all(colour is None or colour.is_default for style in styles for colour in (style.color, style.bgcolor))
 
-    told(story)
+    run_top(test)
 
 
 @pytest.mark.parametrize("values", [(), (None, 0, 0), (1, 2, 4), tuple(range(100))])

@@ -4,9 +4,13 @@ import pytest
 
 from meshq.control.access import Access
 from meshq.control.tokens import Tokens, parse_secrets
-from tests.support.rigs.control_mesh import SECRET, ControlMesh, told
+from tests.support.control import (
+    SECRET,
+    register,
+)
+from tests.support.harness import Harness
 
-TOKEN = {"Meshq_Token": "operators"}
+TOKEN = {"Meshq-Token": "operators"}
 BEYOND = Access("mesh", beyond_loopback=True, hosts=frozenset({"control.shop"}))
 GUARDED = Access("mesh", beyond_loopback=True, operator_token="operators")
 LOCAL_GUARDED = Access("mesh", operator_token="operators")
@@ -29,91 +33,89 @@ DONE = [
 
 
 @pytest.mark.parametrize("access", [BEYOND, GUARDED, LOCAL_GUARDED])
-def test_looking_is_free(access: Access) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a")
-        for path in LOOKED:
-            assert (await mesh.ask("GET", path)).status == 200
-
-    told(story, access)
+async def test_looking_is_free(harness: Harness, access: Access) -> None:
+    harness.control_options["access"] = access
+    await register(harness, "orders", "host-a")
+    for path in LOOKED:
+        assert (await harness.control(f"GET {path}", csrf=False)).status == 200
 
 
-def test_a_page_from_elsewhere_may_only_look() -> None:
+async def test_a_page_from_elsewhere_may_only_look(harness: Harness) -> None:
     """An image of it asks without an Origin."""
-
-    async def story(mesh: ControlMesh) -> None:
-        refused = await mesh.ask("GET", "/v1/call/orders/unsubscribe?all=1", Sec_Fetch_Site="cross-site")
-        assert (refused.status, refused.body["code"]) == (403, "denied")
-        assert (await mesh.ask("GET", "/v1/services", Sec_Fetch_Site="cross-site")).status == 200
-        assert (await mesh.ask("GET", "/v1/call/nobody/x", Sec_Fetch_Site="same-origin")).status == 404
-
-    told(story, Access("mesh"))
+    harness.control_options["access"] = Access("mesh")
+    refused = await harness.control(
+        "GET /v1/call/orders/unsubscribe?all=1", headers={"Sec-Fetch-Site": "cross-site"}, csrf=False
+    )
+    assert (refused.status, refused.json()["code"]) == (403, "denied")
+    assert (
+        await harness.control("GET /v1/services", headers={"Sec-Fetch-Site": "cross-site"}, csrf=False)
+    ).status == 200
+    assert (
+        await harness.control("GET /v1/call/nobody/x", headers={"Sec-Fetch-Site": "same-origin"}, csrf=False)
+    ).status == 404
 
 
 @pytest.mark.parametrize(
     ("kind", "status"),
     [("application/json; charset=utf-8", 200), ("application/yaml", 200), ("text/plain", 403), ("", 403)],
 )
-def test_a_policy_is_put_as_json_or_yaml_without_more(kind: str, status: int) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        given = {"Content_Type": kind} if kind else {}
-        assert (await mesh.ask("PUT", "/v1/routes/orders", {"timeout": "5s"}, **given)).status == status
-        asked_first = await mesh.ask("OPTIONS", "/v1/routes/orders", Access_Control_Request_Method="PUT")
-        assert (asked_first.status, asked_first.answer.get(b"access-control-allow-origin")) == (403, None)
+async def test_a_policy_is_put_as_json_or_yaml_without_more(harness: Harness, kind: str, status: int) -> None:
+    harness.control_options["access"] = Access("mesh")
+    given = {"Content-Type": kind} if kind else {}
+    assert (
+        await harness.control("PUT /v1/routes/orders", body=b'{"timeout": "5s"}', headers=given, csrf=False)
+    ).status == status
+    asked_first = await harness.control(
+        "OPTIONS /v1/routes/orders", headers={"Access-Control-Request-Method": "PUT"}, csrf=False
+    )
+    assert (asked_first.status, asked_first.headers.get("access-control-allow-origin")) == (403, None)
 
-    told(story, Access("mesh"))
 
-
-def test_beyond_loopback_without_a_token_there_is_only_looking() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        for method, path in DONE:
-            refused = await mesh.ask(method, path, Meshq_Api="1", Meshq_Token="anything")
-            assert (refused.status, refused.body["code"]) == (403, "denied")
-            assert "MESHQ_API_TOKEN" in refused.body["detail"]
-
-    told(story, BEYOND)
+async def test_beyond_loopback_without_a_token_there_is_only_looking(harness: Harness) -> None:
+    harness.control_options["access"] = BEYOND
+    for method, path in DONE:
+        refused = await harness.control(f"{method} {path}", headers={"Meshq-Token": "anything"})
+        assert (refused.status, refused.json()["code"]) == (403, "denied")
+        assert "MESHQ_API_TOKEN" in refused.json()["detail"]
 
 
 @pytest.mark.parametrize("access", [GUARDED, LOCAL_GUARDED])
-def test_with_a_token_it_is_needed_and_enough(access: Access) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a")
-        for method, path in DONE:
-            for given in ({"Meshq_Api": "1"}, {"Meshq_Api": "1", "Meshq_Token": "operator"}):
-                refused = await mesh.ask(method, path, **given)
-                assert (refused.status, refused.body["code"]) == (403, "denied")
-            if "/v1/call/" not in path:
-                assert (await mesh.ask(method, path, {}, **TOKEN)).status != 403
-
-    told(story, access)
+async def test_with_a_token_it_is_needed_and_enough(harness: Harness, access: Access) -> None:
+    harness.control_options["access"] = access
+    await register(harness, "orders", "host-a")
+    for method, path in DONE:
+        for given in ({"Meshq-Api": "1"}, {"Meshq-Api": "1", "Meshq-Token": "operator"}):
+            refused = await harness.control(f"{method} {path}", headers=given, csrf=False)
+            assert (refused.status, refused.json()["code"]) == (403, "denied")
+        if "/v1/call/" not in path:
+            assert (await harness.control(f"{method} {path}", json={}, headers=TOKEN, csrf=False)).status != 403
 
 
-def test_a_head_needs_what_a_get_needs_and_the_token_of_a_service_is_not_enough() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a")
-        assert (await mesh.ask("HEAD", "/v1/services")).status == 200
-        of_service = {"Meshq_Api": "1", "Meshq_Token": Tokens("shop", [SECRET]).make("orders")}
-        for method, path in (
-            ("HEAD", "/v1/call/orders/x"),
-            ("HEAD", "/v1/dead"),
-            ("HEAD", "/v1/tap?tap=a"),
-            ("POST", "/v1/instances/host-a/pause"),
-        ):
-            assert (await mesh.ask(method, path, **of_service)).status == 403
-        assert (await mesh.ask("HEAD", "/v1/dead", **TOKEN)).status != 403
+async def test_a_head_needs_what_a_get_needs_and_the_token_of_a_service_is_not_enough(harness: Harness) -> None:
+    harness.control_options["tokens"] = Tokens("shop", [SECRET])
+    harness.control_options["access"] = GUARDED
+    await register(harness, "orders", "host-a")
+    assert (await harness.control("HEAD /v1/services", csrf=False)).status == 200
+    of_service = {"Meshq-Api": "1", "Meshq-Token": Tokens("shop", [SECRET]).make("orders")}
+    for method, path in (
+        ("HEAD", "/v1/call/orders/x"),
+        ("HEAD", "/v1/dead"),
+        ("HEAD", "/v1/tap?tap=a"),
+        ("POST", "/v1/instances/host-a/pause"),
+    ):
+        assert (await harness.control(f"{method} {path}", headers=of_service, csrf=False)).status == 403
+    assert (await harness.control("HEAD /v1/dead", headers=TOKEN, csrf=False)).status != 403
 
-    told(story, GUARDED)
 
-
-def test_the_command_line_has_the_token_from_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a")
-        refused = await mesh.meshq("pause", "host-a")
-        assert (refused.code, "operators' token" in refused.err) == (1, True)
-        monkeypatch.setenv("MESHQ_API_TOKEN", "operators")
-        assert (await mesh.meshq("pause", "host-a")).code == 0
-
-    told(story, GUARDED)
+async def test_the_command_line_has_the_token_from_its_environment(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.control_options["access"] = GUARDED
+    await register(harness, "orders", "host-a")
+    refused = await harness.cli("pause", "host-a")
+    assert (refused.code, "operators' token" in refused.err) == (1, True)
+    monkeypatch.setenv("MESHQ_API_TOKEN", "operators")
+    assert (await harness.cli("pause", "host-a")).code == 0
 
 
 @pytest.mark.parametrize(
@@ -131,39 +133,36 @@ def test_the_command_line_has_the_token_from_its_environment(monkeypatch: pytest
         (BEYOND, "orders.mesh", False),
     ],
 )
-def test_by_which_names_it_answers(access: Access, host: str, good: bool) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        answer = await mesh.ask("GET", "/v1/services", host=host)
-        assert answer.status == (200 if good else 421)
-        if not good and host != "orders.mesh":
-            assert "--allow-host" in answer.body["detail"]
-
-    told(story, access)
+async def test_by_which_names_it_answers(harness: Harness, access: Access, host: str, good: bool) -> None:
+    harness.control_options["access"] = access
+    answer = await harness.control("GET /v1/services", headers={"Host": host}, csrf=False)
+    assert answer.status == (200 if good else 421)
+    if not good and host != "orders.mesh":
+        assert "--allow-host" in answer.json()["detail"]
 
 
-def test_pages_of_its_own_names_may_ask() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        for origin, status in (("http://control.shop:3590", 200), ("http://evil.example", 403), ("null", 403)):
-            assert (await mesh.ask("GET", "/v1/services", Origin=origin)).status == status
-
-    told(story, BEYOND)
+async def test_pages_of_its_own_names_may_ask(harness: Harness) -> None:
+    harness.control_options["access"] = BEYOND
+    for origin, status in (("http://control.shop:3590", 200), ("http://evil.example", 403), ("null", 403)):
+        assert (await harness.control("GET /v1/services", headers={"Origin": origin}, csrf=False)).status == status
 
 
-def test_the_dashboard_at_an_address_is_no_page_from_elsewhere() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        for origin, status in (("http://10.0.0.5:3590", 200), ("http://10.0.0.6:3590", 403), ("http://10.0.0.5", 403)):
-            assert (await mesh.ask("GET", "/v1/services", host="10.0.0.5:3590", Origin=origin)).status == status
+async def test_the_dashboard_at_an_address_is_no_page_from_elsewhere(harness: Harness) -> None:
+    harness.control_options["access"] = BEYOND
+    for origin, status in (("http://10.0.0.5:3590", 200), ("http://10.0.0.6:3590", 403), ("http://10.0.0.5", 403)):
+        assert (
+            await harness.control("GET /v1/services", headers={"Host": "10.0.0.5:3590", "Origin": origin}, csrf=False)
+        ).status == status
 
-    told(story, BEYOND)
 
-
-def test_registering_needs_no_operators_token() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        token = Tokens("shop", [SECRET]).make("orders")
-        made = await mesh.ask("PUT", "/v1/services/orders/instances/pod-7", {"version": "1.0.0"}, Meshq_Token=token)
-        assert made.status == 201
-
-    told(story, BEYOND)
+async def test_registering_needs_no_operators_token(harness: Harness) -> None:
+    harness.control_options["tokens"] = Tokens("shop", [SECRET])
+    harness.control_options["access"] = BEYOND
+    token = Tokens("shop", [SECRET]).make("orders")
+    made = await harness.control(
+        "PUT /v1/services/orders/instances/pod-7", json={"version": "1.0.0"}, headers={"Meshq-Token": token}, csrf=False
+    )
+    assert made.status == 201
 
 
 # --- secrets ------------------------------------------------------------------------------------------------------------------
@@ -188,17 +187,15 @@ def test_a_token_is_of_one_service_of_one_mesh_under_one_secret() -> None:
     assert not Tokens("shop", []).is_good("orders", token.encode())
 
 
-def test_with_a_readers_token_looking_needs_it_and_it_changes_nothing() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a")
-        for path in [*LOOKED, "/v1/overview"]:
-            refused = await mesh.ask("GET", path)
-            assert (refused.status, refused.body["code"]) == (403, "denied")
-            for token in ("readers", "operators"):
-                assert (await mesh.ask("GET", path, Meshq_Token=token)).status == 200
-        for method, path in DONE:
-            assert (await mesh.ask(method, path, Meshq_Api="1", Meshq_Token="readers")).status == 403
-        for path in ("/", "/dashboard/app.js", "/openapi.json"):
-            assert (await mesh.ask("GET", path)).status == 200
-
-    told(story, Access("mesh", operator_token="operators", read_token="readers"))
+async def test_with_a_readers_token_looking_needs_it_and_it_changes_nothing(harness: Harness) -> None:
+    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
+    await register(harness, "orders", "host-a")
+    for path in [*LOOKED, "/v1/overview"]:
+        refused = await harness.control(f"GET {path}", csrf=False)
+        assert (refused.status, refused.json()["code"]) == (403, "denied")
+        for token in ("readers", "operators"):
+            assert (await harness.control(f"GET {path}", headers={"Meshq-Token": token}, csrf=False)).status == 200
+    for method, path in DONE:
+        assert (await harness.control(f"{method} {path}", headers={"Meshq-Token": "readers"})).status == 403
+    for path in ("/", "/dashboard/app.js", "/openapi.json"):
+        assert (await harness.control(f"GET {path}", csrf=False)).status == 200

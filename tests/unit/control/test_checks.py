@@ -1,5 +1,6 @@
 """`meshq check`: what RabbitMQ, Redis and a mesh say of themselves, in sentences."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -19,7 +20,12 @@ from meshq.core import topology
 from meshq.core.findings import Finding, Health, is_late
 from meshq.core.instances import Load, State
 from meshq.core.reports import Report
-from tests.support.rigs.control_mesh import ControlMesh, told
+from tests.support.control import (
+    declare,
+    publish,
+    register,
+)
+from tests.support.harness import Harness
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 SIZE = Size(services=10, pods=30)
@@ -159,32 +165,30 @@ def test_a_certificate_is_late_when_programs_should_have_renewed_it(life: int, l
     assert is_late(end - timedelta(days=life), end, NOW) is late
 
 
-def test_of_a_mesh_the_same_is_wrong_as_on_the_dashboard() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        generation = mesh.register("billing", "host-a")
+async def test_mesh_is_healthy_once_its_failure_rates_are_known(harness: Harness) -> None:
+    generation = await register(harness, "billing", "host-a")
 
-        async def found() -> list[Finding]:
-            return list(of_mesh((await mesh.ask("GET", "/v1/overview")).body["overview"]))
+    async def found() -> list[Finding]:
+        return list(of_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
 
-        (unseen,) = await found()
-        what = "it is not known yet how many messages of billing 1.0.0 fail"
-        assert (unseen.health, unseen.what) == (Health.WARNING, what)
-        while await found() == [unseen]:
-            mesh.registry.renew("billing", "host-a", generation, Load(), Report())
-        assert await found() == [Finding(Health.GOOD, "nothing is wrong with 1 service in 1 instance")]
+    (unseen,) = await found()
+    what = "it is not known yet how many messages of billing 1.0.0 fail"
+    assert (unseen.health, unseen.what) == (Health.WARNING, what)
+    while await found() == [unseen]:
+        await harness.registry.renew("billing", "host-a", generation, Load(), Report())
+        await asyncio.sleep(1)
+    assert await found() == [Finding(Health.GOOD, "nothing is wrong with 1 service in 1 instance")]
 
-    async def waiting(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a", state=State.PAUSED)
-        await mesh.client.declare(topology.shared() + topology.service("orders.v1"))
-        await mesh.put("orders.v1.work")
-        overview = (await mesh.ask("GET", "/v1/overview")).body["overview"]
-        (found,) = of_mesh(overview)
-        assert (found.health, found.what) == (Health.BAD, "1 message waits for orders v1, and nothing takes it")
-        assert "`meshq resume ID`" in found.hint
-        assert size_of(overview) == Size(1, 1)
-        ran = await mesh.meshq("check")
-        assert (ran.code, ran.err) == (1, "")
-        assert "× 1 message waits for orders v1, and nothing takes it" in ran.out.splitlines()
 
-    told(story)
-    told(waiting)
+async def test_check_reports_a_message_without_a_consumer(harness: Harness) -> None:
+    await register(harness, "orders", "host-a", state=State.PAUSED)
+    await declare(harness, topology.shared() + topology.service("orders.v1"))
+    await publish(harness, "orders.v1.work")
+    overview = (await harness.control("GET /v1/overview")).json()["overview"]
+    (found,) = of_mesh(overview)
+    assert (found.health, found.what) == (Health.BAD, "1 message waits for orders v1, and nothing takes it")
+    assert "`meshq resume ID`" in found.hint
+    assert size_of(overview) == Size(1, 1)
+    ran = await harness.cli("check")
+    assert (ran.code, ran.err) == (1, "")
+    assert "× 1 message waits for orders v1, and nothing takes it" in ran.out.splitlines()

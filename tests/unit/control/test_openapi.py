@@ -13,7 +13,14 @@ from meshq.control.tokens import Tokens
 from meshq.core import topology
 from meshq.core.maps import BadMap
 from meshq.core.policy_parsing import parse_policy
-from tests.support.rigs.control_mesh import SECRET, ControlMesh, told
+from tests.support.control import (
+    SECRET,
+    declare,
+    get_instance,
+    publish,
+    register,
+)
+from tests.support.harness import Harness
 
 NAMED = {
     "service": "orders",
@@ -40,99 +47,87 @@ def _schema(document: dict[str, Any], operation: dict[str, Any], status: int) ->
     return {**content[kind]["schema"], "components": document["components"]}
 
 
-def test_answers_are_as_the_document_says() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a", "1.2.0")
-        await mesh.client.declare(topology.shared() + topology.service("orders.v1"))
-        await mesh.put("orders.v1.work")
-        token = Tokens("shop", [SECRET]).make("orders")
-        document = (await mesh.ask("GET", "/openapi.json")).body
-        validate(document)
-        policy = {"weights": {"1": 1}}
-        bodies = {
-            ("put", "/v1/routes/{service}"): policy,
-            ("post", "/v1/instances/{instance}/pause"): {"reason": "new disk", "for": "5m"},
-            ("post", "/v1/gc"): {"queues": []},
-            ("post", "/v1/dead/{topic}/replay"): {"all": True},
-            ("post", "/v1/dead/{topic}/drop"): {"all": True, "dryRun": True},
-            ("put", "/v1/services/{service}/instances/{instance}"): {"version": "1.0.0"},
-        }
-        statuses = set()
-        for path, operations in document["paths"].items():
-            target = path.format(**NAMED)
-            for method, operation in operations.items():
-                if method == "parameters" or "/v1/call/" in path or "/v1/publish/" in path:
-                    continue
-                body = bodies.get((method, path))
-                target += "?tap=a" if path == "/v1/tap" else ""
-                if "instances/{instance}" in path and method == "put":
-                    target = target.replace("host-a", "container")
-                answer = await mesh.ask(method.upper(), target, body, Meshq_Api="1", Meshq_Token=token)
-                statuses.add(answer.status)
-                schema = _schema(document, operation, answer.status)
-                if schema is None:
-                    assert answer.answer.body == b"", (method, path)
-                else:
-                    jsonschema.validate(answer.body, schema)
-        assert statuses == {200, 201, 204, 404, 409, 503}, "503: this mesh has no figures for scaling"
-
-    told(story)
+async def test_answers_are_as_the_document_says(harness: Harness) -> None:
+    harness.control_options["tokens"] = Tokens("shop", [SECRET])
+    await register(harness, "orders", "host-a", "1.2.0")
+    await declare(harness, topology.shared() + topology.service("orders.v1"))
+    await publish(harness, "orders.v1.work")
+    token = Tokens("shop", [SECRET]).make("orders")
+    document = (await harness.control("GET /openapi.json")).json()
+    validate(document)
+    policy = {"weights": {"1": 1}}
+    bodies = {
+        ("put", "/v1/routes/{service}"): policy,
+        ("post", "/v1/instances/{instance}/pause"): {"reason": "new disk", "for": "5m"},
+        ("post", "/v1/gc"): {"queues": []},
+        ("post", "/v1/dead/{topic}/replay"): {"all": True},
+        ("post", "/v1/dead/{topic}/drop"): {"all": True, "dryRun": True},
+        ("put", "/v1/services/{service}/instances/{instance}"): {"version": "1.0.0"},
+    }
+    statuses = set()
+    for path, operations in document["paths"].items():
+        target = path.format(**NAMED)
+        for method, operation in operations.items():
+            if method == "parameters" or "/v1/call/" in path or "/v1/publish/" in path:
+                continue
+            body = bodies.get((method, path))
+            target += "?tap=a" if path == "/v1/tap" else ""
+            if "instances/{instance}" in path and method == "put":
+                target = target.replace("host-a", "container")
+            answer = await harness.control(f"{method.upper()} {target}", json=body, headers={"Meshq-Token": token})
+            statuses.add(answer.status)
+            schema = _schema(document, operation, answer.status)
+            if schema is None:
+                assert answer.body == b"", (method, path)
+            else:
+                jsonschema.validate(answer.json(), schema)
+    assert statuses == {200, 201, 204, 404, 409}
 
 
-def test_a_method_that_the_document_lacks_is_refused_with_those_that_it_has() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        for path, operations in openapi.document("1.0.0")["paths"].items():
-            there = {method.upper() for method in operations} - {"PARAMETERS"}
-            there |= {"HEAD"} if "GET" in there else set()
-            for method in {"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"} - there:
-                refused = await mesh.change(method, path.format(**NAMED))
-                assert (refused.status, set(refused.field("Allow").split(", "))) == (405, there), (method, path)
-
-    told(story)
+async def test_a_method_that_the_document_lacks_is_refused_with_those_that_it_has(harness: Harness) -> None:
+    for path, operations in openapi.document("1.0.0")["paths"].items():
+        there = {method.upper() for method in operations} - {"PARAMETERS"}
+        there |= {"HEAD"} if "GET" in there else set()
+        for method in {"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"} - there:
+            refused = await harness.control(f"{method} {path.format(**NAMED)}")
+            assert (refused.status, set(refused.headers.get("Allow", "").split(", "))) == (405, there), (method, path)
 
 
-def test_every_path_of_the_api_is_in_the_document() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        paths = (await mesh.ask("GET", "/openapi.json")).body["paths"]
-        said = {word.strip(",").partition("/<")[0] for word in PATHS.split() if word.startswith("/v1/")}
-        assert said == {"/".join(path.split("/")[:3]) for path in paths}
-
-    told(story)
+async def test_every_path_of_the_api_is_in_the_document(harness: Harness) -> None:
+    paths = (await harness.control("GET /openapi.json")).json()["paths"]
+    said = {word.strip(",").partition("/<")[0] for word in PATHS.split() if word.startswith("/v1/")}
+    assert said == {"/".join(path.split("/")[:3]) for path in paths}
 
 
-def test_long_lists_come_in_pages_that_miss_nothing_while_others_go() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        for number in range(7):
-            mesh.register("orders", f"host-{number}")
-        whole = (await mesh.ask("GET", "/v1/instances")).body
-        assert len(whole) == 7
-        seen: list[str] = []
-        target = "/v1/instances?service=orders&limit=3"
-        while target:
-            page = await mesh.ask("GET", target)
-            seen += [each["id"] for each in page.body]
-            if len(seen) == 3:
-                mesh.registry.deregister("orders", "host-2", mesh.instance("orders", "host-2").generation)
-            link = page.field("Link")
-            assert link == "" or link.endswith('; rel="next"')
-            target = link and "/v1/instances" + link[1 : link.index(">")]
-        assert seen == [each["id"] for each in whole]
-        for wrong in ("limit=0", "limit=x", "limit=99999", "limit=00000000199999"):
-            refused = await mesh.ask("GET", f"/v1/instances?{wrong}")
-            assert (refused.status, refused.body["code"]) == (400, "bad-request")
+async def test_long_lists_come_in_pages_that_miss_nothing_while_others_go(harness: Harness) -> None:
+    for number in range(7):
+        await register(harness, "orders", f"host-{number}")
+    whole = (await harness.control("GET /v1/instances")).json()
+    assert len(whole) == 7
+    seen: list[str] = []
+    target = "/v1/instances?service=orders&limit=3"
+    while target:
+        page = await harness.control(f"GET {target}")
+        seen += [each["id"] for each in page.json()]
+        if len(seen) == 3:
+            await harness.registry.deregister(
+                "orders", "host-2", (await get_instance(harness, "orders", "host-2")).generation
+            )
+        link = page.headers.get("Link", "")
+        assert link == "" or link.endswith('; rel="next"')
+        target = link and "/v1/instances" + link[1 : link.index(">")]
+    assert seen == [each["id"] for each in whole]
+    for wrong in ("limit=0", "limit=x", "limit=99999", "limit=00000000199999"):
+        refused = await harness.control(f"GET /v1/instances?{wrong}")
+        assert (refused.status, refused.json()["code"]) == (400, "bad-request")
 
-    told(story)
 
-
-def test_refusals_are_problems() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        for method, target, status in (("POST", "/v1/services", 405), ("GET", "/v1/nothing", 404)):
-            refused = await mesh.ask(method, target)
-            assert (refused.status, refused.body["status"]) == (status, status)
-            assert refused.field("Content-Type") == "application/problem+json"
-        assert json.loads(refused.answer.body)["detail"].startswith("here are ")
-
-    told(story)
+async def test_refusals_are_problems(harness: Harness) -> None:
+    for method, target, status in (("POST", "/v1/services", 405), ("GET", "/v1/nothing", 404)):
+        refused = await harness.control(f"{method} {target}", csrf=False)
+        assert (refused.status, refused.json()["status"]) == (status, status)
+        assert refused.headers.get("Content-Type", "") == "application/problem+json"
+    assert json.loads(refused.body)["detail"].startswith("here are ")
 
 
 def test_policies_and_durations_are_valid_where_the_api_takes_them() -> None:

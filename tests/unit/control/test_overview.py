@@ -11,12 +11,15 @@ from meshq.control.overview import live, problems
 from meshq.control.overview.rates import Flow, Rates, Throughput
 from meshq.control.overview.state import changes, overview, topics
 from meshq.control.overview.viewer import Viewer
-from meshq.core.instances import EMPTY, Instance, Load, Renewal, ServiceRecord, Snapshot, State
+from meshq.core.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
 from meshq.core.reports import Calls, Report, Reported, Unready, Work
 from meshq.core.views import timestamp
+from tests.support.control import (
+    register,
+)
+from tests.support.harness import Harness
 from tests.support.http_tools import Peer, connected, within
-from tests.support.rigs.control_mesh import ControlMesh, told
 
 # --- rates ----------------------------------------------------------------------------------------------------------------
 
@@ -195,110 +198,93 @@ def test_why_an_instance_is_not_ready_is_said_wherever_that_matters() -> None:
         assert found.detail == detail
 
 
-def test_an_instance_that_is_not_ready_says_why_and_since_when() -> None:
+async def test_an_instance_that_is_not_ready_says_why_and_since_when(harness: Harness) -> None:
     why = Unready("GET /healthz\nanswered 503", 40.0)
+    for ident, state in (("sick", State.UNHEALTHY), ("well", State.READY)):
+        generation = await register(harness, "orders", ident, state=state)
+        await harness.registry.renew("orders", ident, generation, Load(), Report(unready=why))
+    await register(harness, "orders", "silent", state=State.STARTING)
+    (begun,) = [each.at_ms - 40_000 for each in (await harness.registry.reports()) if each.instance == "sick"]
+    fault = {"reason": "GET /healthz answered 503", "since": timestamp(begun)}
 
-    async def story(mesh: ControlMesh) -> None:
-        for ident, state in (("sick", State.UNHEALTHY), ("well", State.READY)):
-            generation = mesh.register("orders", ident, state=state)
-            mesh.registry.renew("orders", ident, generation, Load(), Report(unready=why))
-        mesh.register("orders", "silent", state=State.STARTING)
-        (begun,) = [each.at_ms - 40_000 for each in mesh.registry.reports() if each.instance == "sick"]
-        fault = {"reason": "GET /healthz answered 503", "since": timestamp(begun)}
+    async def faults(path: str) -> dict[str, Any]:
+        return {each["id"]: each.get("fault") for each in (await harness.control(f"GET {path}")).json()}
 
-        async def faults(path: str) -> dict[str, Any]:
-            return {each["id"]: each.get("fault") for each in (await mesh.ask("GET", path)).body}
-
-        while (await faults("/v1/instances"))["sick"] is None:  # the reports were read a moment ago
-            pass
-        for path in ("/v1/instances", "/v1/services/orders/instances"):
-            assert await faults(path) == {"sick": fault, "silent": None, "well": None}
-        whole = (await mesh.ask("GET", "/v1/services/orders")).body
-        alone = (await mesh.ask("GET", "/v1/services/orders/instances/sick")).body
-        assert alone == next(each for each in whole["instances"] if each["id"] == "sick")
-        assert alone["fault"] == fault
-        assert (await mesh.ask("GET", "/v1/instances/sick")).body == alone
-        (version,) = (await mesh.ask("GET", "/v1/overview")).body["overview"]["services"]["orders"]["versions"]
-        assert version["faults"] == ["GET /healthz answered 503"]
-        shown = (await mesh.meshq("instances")).out.splitlines()
-        assert [line.endswith(": GET /healthz answered 503") for line in shown] == [False, True, False, False]
-        checked = (await mesh.meshq("check")).out.splitlines()
-        place = checked.index("‼ 1 instance of orders 1.0.0 is unhealthy")
-        assert checked[place + 1].startswith("    Not ready: GET /healthz answered 503. ")
-
-    told(story)
+    for path in ("/v1/instances", "/v1/services/orders/instances"):
+        assert await faults(path) == {"sick": fault, "silent": None, "well": None}
+    whole = (await harness.control("GET /v1/services/orders")).json()
+    alone = (await harness.control("GET /v1/services/orders/instances/sick")).json()
+    assert alone == next(each for each in whole["instances"] if each["id"] == "sick")
+    assert alone["fault"] == fault
+    assert (await harness.control("GET /v1/instances/sick")).json() == alone
+    (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["orders"]["versions"]
+    assert version["faults"] == ["GET /healthz answered 503"]
+    shown = (await harness.cli("instances")).out.splitlines()
+    assert [line.endswith(": GET /healthz answered 503") for line in shown] == [False, True, False, False]
+    checked = (await harness.cli("check")).out.splitlines()
+    place = checked.index("‼ 1 instance of orders 1.0.0 is unhealthy")
+    assert checked[place + 1].startswith("    Not ready: GET /healthz answered 503. ")
 
 
 # --- the stream -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_watcher_gets_everything_once_and_then_what_changes() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        async with connected(mesh.port) as peer:
-            # As nginx asks unless it is told otherwise.
-            peer.send(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
-            _, fields = await peer.head()
-            assert dict(fields)[b"Content-Type"] == b"text/event-stream"
+async def test_a_watcher_gets_everything_once_and_then_what_changes(harness: Harness) -> None:
+    async with connected(await harness.control_port()) as peer:
+        # As nginx asks unless it is told otherwise.
+        peer.send(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
+        _, fields = await peer.head()
+        assert dict(fields)[b"Content-Type"] == b"text/event-stream"
 
-            async def told() -> tuple[str, Any]:
-                said = (await within(peer.reader.readuntil(b"\n\n"))).decode()
-                lines = dict(line.split(": ", 1) for line in said.split("\n") if ": " in line)
-                return lines["event"], json.loads(lines["data"])
+        async def told() -> tuple[str, Any]:
+            said = (await within(peer.reader.readuntil(b"\n\n"))).decode()
+            lines = dict(line.split(": ", 1) for line in said.split("\n") if ": " in line)
+            return lines["event"], json.loads(lines["data"])
 
-            kind, first = await told()
-            assert (kind, first["overview"]["services"]) == ("overview", {})
-            mesh.register("shop", "shop-1")
-            seen: dict[str, Any] = {}
-            while "services" not in seen:
-                kind, change = await told()
-                assert kind == "change"
-                seen = change["changes"]
-            assert [version["version"] for version in seen["services"]["shop"]["versions"]] == ["1.0.0"]
-        once = await mesh.ask("GET", "/v1/overview")
-        assert once.body["overview"]["services"].keys() == {"shop"}
-
-    told(story)
+        kind, first = await told()
+        assert (kind, first["overview"]["services"]) == ("overview", {})
+        await register(harness, "shop", "shop-1")
+        seen: dict[str, Any] = {}
+        while "services" not in seen:
+            kind, change = await told()
+            assert kind == "change"
+            seen = change["changes"]
+        assert [version["version"] for version in seen["services"]["shop"]["versions"]] == ["1.0.0"]
+    once = await harness.control("GET /v1/overview")
+    assert once.json()["overview"]["services"].keys() == {"shop"}
 
 
-def test_the_first_overview_has_rates(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "REPORTS_EVERY", 0)
+async def test_the_first_overview_has_rates(harness: Harness) -> None:
+    generation = await register(harness, "shop", "shop-1")
 
-    async def story(mesh: ControlMesh) -> None:
-        generation = mesh.register("shop", "shop-1")
-
-        def renew() -> int:
-            renewal: Renewal = mesh.registry.renew("shop", "shop-1", generation, Load(), Report())
-            return renewal.now_ms
-
-        begun = renew()
-        await mesh.ask("GET", "/v1/status")  # meanwhile the report is read
-        while renew() == begun:
-            pass
-        (version,) = (await mesh.ask("GET", "/v1/overview")).body["overview"]["services"]["shop"]["versions"]
-        assert version["rate"] == 0.0
-
-    told(story)
+    await harness.control_port()
+    for _ in range(2):
+        await harness.registry.renew("shop", "shop-1", generation, Load(), Report())
+        await asyncio.sleep(5)
+    (version,) = (await harness.control("GET /v1/overview")).json()["overview"]["services"]["shop"]["versions"]
+    assert version["rate"] == 0.0
 
 
-def test_a_look_that_fails_ends_the_streams_and_the_next_one_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_look_that_fails_ends_the_streams_and_the_next_one_is_taken(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nobody sees an old state as the present one."""
 
     def fail(_: object) -> Any:
         raise LookupError("a fault in meshq")
 
-    async def story(mesh: ControlMesh) -> None:
-        async with connected(mesh.port) as peer:
-            peer.send(b"GET /v1/overview HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
-            await within(peer.reader.readuntil(b"event: overview\n"))
-            with monkeypatch.context() as patched:
-                patched.setattr(problems, "find", fail)
-                await within(peer.reader.read())
-                refused = await mesh.ask("GET", "/v1/overview")
-                assert (refused.status, refused.body["code"]) == (503, "unavailable")
-        while (await mesh.ask("GET", "/v1/overview")).status != 200:
-            pass
-
-    told(story)
+    async with connected(await harness.control_port()) as peer:
+        peer.send(b"GET /v1/overview HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
+        await within(peer.reader.readuntil(b"event: overview\n"))
+        with monkeypatch.context() as patched:
+            patched.setattr(problems, "find", fail)
+            await within(peer.reader.read())
+            refused = await harness.control("GET /v1/overview")
+            assert (refused.status, refused.json()["code"]) == (503, "unavailable")
+    await asyncio.sleep(6)
+    assert (await harness.control("GET /v1/overview")).status == 200
+    assert {type(error) for error in harness.exceptions} == {LookupError}
+    harness.exceptions.clear()
 
 
 class _Wire:
@@ -330,17 +316,21 @@ def test_who_reads_too_slowly_for_changes_gets_everything_again() -> None:
     assert asyncio.run(_read_slowly()) == [b"everything", b"first", b"everything", b"second"]
 
 
-def test_clients_without_the_operators_token_leave_places_to_operators(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_without_the_operators_token_leave_places_to_operators(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(live, "MOST_VIEWERS", live.FOR_OPERATORS + 1)
+    harness.control_options["access"] = Access("mesh", operator_token="operators")
 
-    async def story(mesh: ControlMesh) -> None:
-        async def watch(peer: Peer, more: bytes = b"") -> bytes:
-            peer.send(b"GET /v1/overview HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n%b\r\n" % more)
-            return (await peer.head())[0].split()[1]
+    async def watch(peer: Peer, more: bytes = b"") -> bytes:
+        peer.send(b"GET /v1/overview HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n%b\r\n" % more)
+        return (await peer.head())[0].split()[1]
 
-        async with connected(mesh.port) as first, connected(mesh.port) as second, connected(mesh.port) as operator:
-            assert await watch(first) == b"200"
-            assert await watch(second) == b"403"
-            assert await watch(operator, b"Meshq-Token: operators\r\n") == b"200"
-
-    told(story, Access("mesh", operator_token="operators"))
+    async with (
+        connected(await harness.control_port()) as first,
+        connected(await harness.control_port()) as second,
+        connected(await harness.control_port()) as operator,
+    ):
+        assert await watch(first) == b"200"
+        assert await watch(second) == b"403"
+        assert await watch(operator, b"Meshq-Token: operators\r\n") == b"200"

@@ -14,206 +14,175 @@ from meshq.core import topology
 from meshq.core.instances import Load, State
 from meshq.core.topology import Topology
 from meshq.ports import Broker, QueueStats
+from tests.support.control import (
+    declare,
+    existing_queues,
+    get_instance,
+    get_service,
+    publish,
+    register,
+)
 from tests.support.fakes.broker import ToldBroker
+from tests.support.harness import Harness
 from tests.support.registries import EmbeddedRegistryHub
-from tests.support.rigs.control_mesh import ControlMesh, told
 
 OLD, NEW = "orders.v1", "orders.v2"
 QUEUES = ["meshq.orders.v1.call", "meshq.orders.v1.work", "meshq.orders.v1.dead"]
 
 
-async def ended(mesh: ControlMesh) -> None:
+async def ended(harness: Harness) -> None:
     """A service with a version of which nothing is left but queues, and one that lives."""
-    generation = mesh.register("orders", "host-a", "1.4.2")
-    mesh.register("orders", "host-b", "2.0.0")
-    mesh.registry.deregister("orders", "host-a", generation)
-    await mesh.client.declare(topology.service(OLD) + topology.service(NEW))
+    generation = await register(harness, "orders", "host-a", "1.4.2")
+    await register(harness, "orders", "host-b", "2.0.0")
+    await harness.registry.deregister("orders", "host-a", generation)
+    await declare(harness, topology.service(OLD) + topology.service(NEW))
 
 
-async def refused(mesh: ControlMesh, *said: tuple[str, str, bool]) -> None:
+async def refused(harness: Harness, *said: tuple[str, str, bool]) -> None:
     """For these kinds and names, forcible or not; and nothing happened."""
-    before = mesh.registry.snapshot()
-    there = await mesh.queues(*QUEUES)
+    before = await harness.registry.snapshot()
+    there = await existing_queues(harness, *QUEUES)
     for method in ("GET", "POST"):
-        answer = await mesh.change(method, "/v1/retire/orders@1")
+        answer = await harness.control(f"{method} /v1/retire/orders@1")
         assert answer.status == (200 if method == "GET" else 409)
-        assert [(each["kind"], each["name"], each["forcible"]) for each in answer.body["reasons"]] == list(said)
-        assert (answer.body["retired"], answer.body["retirable"]) == (False, False)
-    assert answer.body["detail"].startswith("orders.v1 is not retired: ")
-    for each in answer.body["reasons"]:
-        assert each["detail"] in answer.body["detail"]
-    assert mesh.registry.snapshot().services == before.services
-    assert await mesh.queues(*QUEUES) == there
-    ran = await mesh.meshq("retire", "orders@1")
+        assert [(each["kind"], each["name"], each["forcible"]) for each in answer.json()["reasons"]] == list(said)
+        assert (answer.json()["retired"], answer.json()["retirable"]) == (False, False)
+    assert answer.json()["detail"].startswith("orders.v1 is not retired: ")
+    for each in answer.json()["reasons"]:
+        assert each["detail"] in answer.json()["detail"]
+    assert (await harness.registry.snapshot()).services == before.services
+    assert await existing_queues(harness, *QUEUES) == there
+    ran = await harness.cli("retire", "orders@1")
     assert ran.code == 1
-    assert all(each["detail"] in ran.out for each in answer.body["reasons"])
+    assert all(each["detail"] in ran.out for each in answer.json()["reasons"])
     assert "orders.v1 is not retired: " in ran.err
-    assert (await mesh.meshq("retire", "orders@1", "--dry-run")).code == 1
+    assert (await harness.cli("retire", "orders@1", "--dry-run")).code == 1
 
 
-def test_while_an_instance_serves_it() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        mesh.register("orders", "host-c", "1.4.2", State.STARTING)
-        await refused(mesh, ("instances", "host-c", False))
-
-    told(story)
+async def test_while_an_instance_serves_it(harness: Harness) -> None:
+    await ended(harness)
+    await register(harness, "orders", "host-c", "1.4.2", State.STARTING)
+    await refused(harness, ("instances", "host-c", False))
 
 
-def test_while_somebody_consumes_it_who_is_not_in_the_registry() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        mesh.client.subscribe(topology.call_queue(OLD), 1, lambda _: None)
-        await refused(mesh, ("instances", "meshq.orders.v1.call", False))
-
-    told(story)
+async def test_while_somebody_consumes_it_who_is_not_in_the_registry(harness: Harness) -> None:
+    await ended(harness)
+    (await harness.broker_client()).subscribe(topology.call_queue(OLD), 1, lambda _: None)
+    await refused(harness, ("instances", "meshq.orders.v1.call", False))
 
 
-def test_while_callers_were_seen() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        mesh.registry.called("checkout", [OLD, NEW])
-        mesh.registry.called("gateway", [NEW])
-        mesh.registry.renew("orders", "host-b", mesh.instance("orders", "host-b").generation, Load())
-        await refused(mesh, ("callers", "checkout", True))
-        assert (await mesh.ask("GET", "/v1/retire/orders@1?quietFor=0s")).body["retirable"]
-
-    told(story)
-
-
-def test_while_messages_wait() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        await mesh.put("orders.v1.work")
-        await refused(mesh, ("messages", "meshq.orders.v1.work", False))
-
-    told(story)
+async def test_while_callers_were_seen(harness: Harness) -> None:
+    await ended(harness)
+    await harness.registry.called("checkout", [OLD, NEW])
+    await harness.registry.called("gateway", [NEW])
+    await harness.registry.renew(
+        "orders", "host-b", (await get_instance(harness, "orders", "host-b")).generation, Load()
+    )
+    await refused(harness, ("callers", "checkout", True))
+    assert (await harness.control("GET /v1/retire/orders@1?quietFor=0s")).json()["retirable"]
 
 
-def test_while_dead_letters_lie_there() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        await mesh.publish(topology.DEAD, topology.dead_queue(OLD))
-        await refused(mesh, ("deadLetters", "meshq.orders.v1.dead", False))
-
-    told(story)
+async def test_while_messages_wait(harness: Harness) -> None:
+    await ended(harness)
+    await publish(harness, "orders.v1.work")
+    await refused(harness, ("messages", "meshq.orders.v1.work", False))
 
 
-def test_while_it_has_a_subscription() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        await mesh.client.declare(topology.subscription(OLD, "settled", "payments.settled.v1"))
-        await mesh.client.declare(topology.ordered_subscription(OLD, "by-key", "payments.settled.v1"))
-        await refused(mesh, ("subscriptions", "by-key", True), ("subscriptions", "settled", True))
-        await mesh.publish(topology.EVENTS, topology.event_key("payments.settled.v1"))
-        answer = (await mesh.ask("GET", "/v1/retire/orders@1")).body
-        kept = {(each["kind"], each["name"]): each["forcible"] for each in answer["reasons"]}
-        assert kept["messages", "meshq.orders.v1.on.settled"] is False
-        assert kept["subscriptions", "settled"] is False
-
-    told(story)
+async def test_while_dead_letters_lie_there(harness: Harness) -> None:
+    await ended(harness)
+    await publish(harness, topology.dead_queue(OLD), topology.DEAD)
+    await refused(harness, ("deadLetters", "meshq.orders.v1.dead", False))
 
 
-def test_while_the_route_policy_sends_calls_to_it() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        policy = {"weights": {"1": 10, "2": 90}, "fallback": ["1"], "mirror": {"to": "1", "percent": 1}}
-        assert (await mesh.change("PUT", "/v1/routes/orders", policy)).status == 200
-        await refused(mesh, ("policy", "weights", True), ("policy", "mirror", True), ("policy", "fallback", True))
-        policy = {"weights": {"1": 0, "2": 100}, "deprecated": {"1": {}}}
-        await mesh.change("PUT", "/v1/routes/orders", policy)
-        assert (await mesh.ask("GET", "/v1/retire/orders@1")).body["retirable"], "it is on its way out"
-
-    told(story)
-
-
-def test_everything_that_stands_in_the_way_is_named_at_once() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        mesh.register("orders", "host-c", "1.4.2")
-        mesh.registry.called("checkout", [OLD])
-        await mesh.put("orders.v1.call")
-        ran = await mesh.meshq("retire", "orders@1", "--force", "-o", "json")
-        assert ran.code == 1
-        assert [each["kind"] for each in ran.json["reasons"]] == ["instances", "callers", "messages"]
-
-    told(story)
+async def test_while_it_has_a_subscription(harness: Harness) -> None:
+    await ended(harness)
+    await declare(harness, topology.subscription(OLD, "settled", "payments.settled.v1"))
+    await declare(harness, topology.ordered_subscription(OLD, "by-key", "payments.settled.v1"))
+    await refused(harness, ("subscriptions", "by-key", True), ("subscriptions", "settled", True))
+    await publish(harness, topology.event_key("payments.settled.v1"), topology.EVENTS)
+    answer = (await harness.control("GET /v1/retire/orders@1")).json()
+    kept = {(each["kind"], each["name"]): each["forcible"] for each in answer["reasons"]}
+    assert kept["messages", "meshq.orders.v1.on.settled"] is False
+    assert kept["subscriptions", "settled"] is False
 
 
-def test_done() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        assert "orders.v1 can be retired" in (await mesh.meshq("retire", "orders@1", "--dry-run")).out
-        assert set(mesh.service("orders").majors) == {1, 2}
-        ran = await mesh.meshq("retire", "orders@1")
-        assert (ran.code, ran.err) == (0, "")
-        assert ran.out == "orders.v1 is retired; its queues: " + ", ".join(sorted(QUEUES)) + "\n"
-        assert set(mesh.service("orders").majors) == {2}
-        assert await mesh.queues(*QUEUES) == []
-        assert len(await mesh.queues(topology.call_queue(NEW), topology.work_queue(NEW))) == 2
-        gone = await mesh.meshq("retire", "orders@1")
-        assert (gone.code, gone.err) == (1, "meshq: orders has no v1; it has v2\n")
-
-    told(story)
+async def test_while_the_route_policy_sends_calls_to_it(harness: Harness) -> None:
+    await ended(harness)
+    policy = {"weights": {"1": 10, "2": 90}, "fallback": ["1"], "mirror": {"to": "1", "percent": 1}}
+    assert (await harness.control("PUT /v1/routes/orders", json=policy)).status == 200
+    await refused(harness, ("policy", "weights", True), ("policy", "mirror", True), ("policy", "fallback", True))
+    policy = {"weights": {"1": 0, "2": 100}, "deprecated": {"1": {}}}
+    await harness.control("PUT /v1/routes/orders", json=policy)
+    assert (await harness.control("GET /v1/retire/orders@1")).json()["retirable"], "it is on its way out"
 
 
-def test_force_passes_over_what_loses_nothing() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        mesh.registry.called("checkout", [OLD])
-        await mesh.client.declare(topology.subscription(OLD, "settled", "payments.settled.v1"))
-        await mesh.change("PUT", "/v1/routes/orders", {"weights": {"1": 10, "2": 90}})
-        assert (await mesh.meshq("retire", "orders@1", "--force", "--dry-run")).code == 0
-        ran = await mesh.meshq("retire", "orders@1", "--force")
-        assert ran.code == 0
-        assert await mesh.queues(*QUEUES, "meshq.orders.v1.on.settled") == []
-        assert set(mesh.service("orders").majors) == {2}
-
-    told(story)
+async def test_everything_that_stands_in_the_way_is_named_at_once(harness: Harness) -> None:
+    await ended(harness)
+    await register(harness, "orders", "host-c", "1.4.2")
+    await harness.registry.called("checkout", [OLD])
+    await publish(harness, "orders.v1.call")
+    ran = await harness.cli("retire", "orders@1", "--force", "-o", "json")
+    assert ran.code == 1
+    assert [each["kind"] for each in ran.json()["reasons"]] == ["instances", "callers", "messages"]
 
 
-def test_the_last_version_takes_the_service_with_it() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        generation = mesh.register("orders", "host-a", "1.4.2")
-        mesh.registry.deregister("orders", "host-a", generation)
-        await mesh.client.declare(topology.service(OLD) + topology.results("orders"))
-        assert (await mesh.meshq("retire", "orders@1")).code == 0
-        assert "orders" not in mesh.registry.snapshot().services
-        assert await mesh.queues("meshq.orders.results") == []
-
-    told(story)
-
-
-def test_what_the_registry_forgot_and_the_broker_has() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await mesh.client.declare(topology.service(OLD))
-        assert (await mesh.meshq("retire", "orders@1")).code == 0
-        assert await mesh.queues(*QUEUES) == []
-
-    told(story)
+async def test_done(harness: Harness) -> None:
+    await ended(harness)
+    assert "orders.v1 can be retired" in (await harness.cli("retire", "orders@1", "--dry-run")).out
+    assert set((await get_service(harness, "orders")).majors) == {1, 2}
+    ran = await harness.cli("retire", "orders@1")
+    assert (ran.code, ran.err) == (0, "")
+    assert ran.out == "orders.v1 is retired; its queues: " + ", ".join(sorted(QUEUES)) + "\n"
+    assert set((await get_service(harness, "orders")).majors) == {2}
+    assert await existing_queues(harness, *QUEUES) == []
+    assert len(await existing_queues(harness, topology.call_queue(NEW), topology.work_queue(NEW))) == 2
+    gone = await harness.cli("retire", "orders@1")
+    assert (gone.code, gone.err) == (1, "meshq: orders has no v1; it has v2\n")
 
 
-def test_messages_that_wait_for_a_retry_are_pointed_at() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        await mesh.client.declare(topology.shared())
-        await mesh.publish(topology.DELAY, topology.delay_key(600, topology.work_queue(OLD)))
-        ran = await mesh.meshq("retire", "orders@1", "--dry-run")
-        assert ran.code == 0
-        assert "1 message waits for a retry or a delay somewhere in the mesh" in ran.err
+async def test_force_passes_over_what_loses_nothing(harness: Harness) -> None:
+    await ended(harness)
+    await harness.registry.called("checkout", [OLD])
+    await declare(harness, topology.subscription(OLD, "settled", "payments.settled.v1"))
+    await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 10, "2": 90}})
+    assert (await harness.cli("retire", "orders@1", "--force", "--dry-run")).code == 0
+    ran = await harness.cli("retire", "orders@1", "--force")
+    assert ran.code == 0
+    assert await existing_queues(harness, *QUEUES, "meshq.orders.v1.on.settled") == []
+    assert set((await get_service(harness, "orders")).majors) == {2}
 
-    told(story)
+
+async def test_the_last_version_takes_the_service_with_it(harness: Harness) -> None:
+    generation = await register(harness, "orders", "host-a", "1.4.2")
+    await harness.registry.deregister("orders", "host-a", generation)
+    await declare(harness, topology.service(OLD) + topology.results("orders"))
+    assert (await harness.cli("retire", "orders@1")).code == 0
+    assert "orders" not in (await harness.registry.snapshot()).services
+    assert await existing_queues(harness, "meshq.orders.results") == []
 
 
-def test_what_is_not_known_is_not_nothing() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        ran = await mesh.meshq("retire", "orders@1")
-        assert (ran.code, ran.out) == (69, "")
-        assert "set MESHQ_MANAGEMENT_URL" in ran.err
-        assert set(mesh.service("orders").majors) == {1, 2}
+async def test_what_the_registry_forgot_and_the_broker_has(harness: Harness) -> None:
+    await declare(harness, topology.service(OLD))
+    assert (await harness.cli("retire", "orders@1")).code == 0
+    assert await existing_queues(harness, *QUEUES) == []
 
-    told(story, listing=False)
+
+async def test_messages_that_wait_for_a_retry_are_pointed_at(harness: Harness) -> None:
+    await ended(harness)
+    await declare(harness, topology.shared())
+    await publish(harness, topology.delay_key(600, topology.work_queue(OLD)), topology.DELAY)
+    ran = await harness.cli("retire", "orders@1", "--dry-run")
+    assert ran.code == 0
+    assert "1 message waits for a retry or a delay somewhere in the mesh" in ran.err
+
+
+async def test_what_is_not_known_is_not_nothing(harness: Harness) -> None:
+    harness.faults.outage("statistics")
+    await ended(harness)
+    ran = await harness.cli("retire", "orders@1")
+    assert (ran.code, ran.out) == (69, "")
+    assert "set MESHQ_MANAGEMENT_URL" in ran.err
+    assert set((await get_service(harness, "orders")).majors) == {1, 2}
 
 
 class Reluctant(ToldBroker):
@@ -301,11 +270,8 @@ def test_figures_of_now_count_more_than_those_of_a_few_seconds_ago(
         ("nobody@1", 404, "unknown-service"),
     ],
 )
-def test_what_is_no_version_of_anybody(address: str, status: int, code: str) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        await ended(mesh)
-        for method in ("GET", "POST"):
-            answer = await mesh.change(method, f"/v1/retire/{address}")
-            assert (answer.status, answer.body["code"]) == (status, code)
-
-    told(story)
+async def test_what_is_no_version_of_anybody(harness: Harness, address: str, status: int, code: str) -> None:
+    await ended(harness)
+    for method in ("GET", "POST"):
+        answer = await harness.control(f"{method} /v1/retire/{address}")
+        assert (answer.status, answer.json()["code"]) == (status, code)

@@ -10,31 +10,31 @@ from ruamel.yaml import YAML
 
 from meshq.cli import reach
 from meshq.core.policy import WhenAbsent
-from tests.support.rigs.control_mesh import ControlMesh, told
+from tests.support.control import (
+    register,
+)
+from tests.support.harness import Harness
 
 POLICY = {"service": "orders", "weights": {"1": 90, "2": 10}, "timeout": "10s"}
 
 
-def test_a_policy_is_put_read_and_cleared() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a", "1.0.0")
-        mesh.register("orders", "host-b", "2.0.0")
-        assert (await mesh.ask("GET", "/v1/routes")).body == []
-        missing = await mesh.ask("GET", "/v1/routes/orders")
-        assert (missing.status, missing.body["detail"]) == (
-            404,
-            "orders has no route policy: calls without a version go to its current major version",
-        )
-        put = await mesh.change("PUT", "/v1/routes/orders", {"weights": {"1": 90, "2": 10}, "timeout": "10s"})
-        assert (put.status, put.body, put.field("Meshq-Doubts")) == (200, POLICY, "")
-        assert mesh.registry.snapshot().policies["orders"].weights == {1: 90, 2: 10}
-        assert (await mesh.ask("GET", "/v1/routes/orders")).body == POLICY
-        assert (await mesh.ask("GET", "/v1/routes")).body == [POLICY]
-        assert (await mesh.change("DELETE", "/v1/routes/orders")).status == 204
-        assert mesh.registry.snapshot().policies == {}
-        assert (await mesh.change("DELETE", "/v1/routes/orders")).status == 404
-
-    told(story)
+async def test_a_policy_is_put_read_and_cleared(harness: Harness) -> None:
+    await register(harness, "orders", "host-a", "1.0.0")
+    await register(harness, "orders", "host-b", "2.0.0")
+    assert (await harness.control("GET /v1/routes")).json() == []
+    missing = await harness.control("GET /v1/routes/orders")
+    assert (missing.status, missing.json()["detail"]) == (
+        404,
+        "orders has no route policy: calls without a version go to its current major version",
+    )
+    put = await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 90, "2": 10}, "timeout": "10s"})
+    assert (put.status, put.json(), put.headers.get("Meshq-Doubts", "")) == (200, POLICY, "")
+    assert (await harness.registry.snapshot()).policies["orders"].weights == {1: 90, 2: 10}
+    assert (await harness.control("GET /v1/routes/orders")).json() == POLICY
+    assert (await harness.control("GET /v1/routes")).json() == [POLICY]
+    assert (await harness.control("DELETE /v1/routes/orders")).status == 204
+    assert (await harness.registry.snapshot()).policies == {}
+    assert (await harness.control("DELETE /v1/routes/orders")).status == 404
 
 
 YAML_TEXT = b"""
@@ -47,17 +47,14 @@ whenAbsent: fail
 @pytest.mark.parametrize(
     "kind", ["application/yaml", "text/x-yaml; charset=utf-8", "application/x-www-form-urlencoded"]
 )
-def test_a_policy_in_yaml(kind: str) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        put = await mesh.ask("PUT", "/v1/routes/orders", YAML_TEXT, Meshq_Api="1", Content_Type=kind)
-        assert put.status == 200
-        assert put.body["deprecated"]["1"]["sunset"].startswith("2027-01-31")
-        stored = mesh.registry.snapshot().policies["orders"]
-        assert (stored.when_absent, stored.deprecated[1].link) == (WhenAbsent.FAIL, "https://example.com/migrate")
-        again = await mesh.change("PUT", "/v1/routes/orders", put.body)
-        assert again.body == put.body, "since stays what it was"
-
-    told(story)
+async def test_a_policy_in_yaml(harness: Harness, kind: str) -> None:
+    put = await harness.control("PUT /v1/routes/orders", body=YAML_TEXT, headers={"Content-Type": kind})
+    assert put.status == 200
+    assert put.json()["deprecated"]["1"]["sunset"].startswith("2027-01-31")
+    stored = (await harness.registry.snapshot()).policies["orders"]
+    assert (stored.when_absent, stored.deprecated[1].link) == (WhenAbsent.FAIL, "https://example.com/migrate")
+    again = await harness.control("PUT /v1/routes/orders", json=put.json())
+    assert again.json() == put.json(), "since stays what it was"
 
 
 @pytest.mark.parametrize(
@@ -80,114 +77,99 @@ def test_a_policy_in_yaml(kind: str) -> None:
         (b"[" * 20_000, "application/json", ["the body is not JSON"]),
     ],
 )
-def test_all_that_is_wrong_is_told_at_once(body: bytes, kind: str, said: list[str]) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        refused = await mesh.ask("PUT", "/v1/routes/orders", body, Meshq_Api="1", Content_Type=kind)
-        assert (refused.status, refused.body["code"]) == (400, "bad-request")
-        for each in said:
-            assert each in refused.body["detail"]
-        assert mesh.registry.snapshot().policies == {}
-
-    told(story)
+async def test_all_that_is_wrong_is_told_at_once(harness: Harness, body: bytes, kind: str, said: list[str]) -> None:
+    refused = await harness.control("PUT /v1/routes/orders", body=body, headers={"Content-Type": kind})
+    assert (refused.status, refused.json()["code"]) == (400, "bad-request")
+    for each in said:
+        assert each in refused.json()["detail"]
+    assert (await harness.registry.snapshot()).policies == {}
 
 
-def test_what_no_service_can_be_called_has_no_policy() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        assert (await mesh.change("PUT", "/v1/routes/Orders", {})).body["code"] == "bad-address"
-        assert (await mesh.ask("GET", "/v1/routes/reply")).body["code"] == "bad-address"
-        assert (await mesh.change("POST", "/v1/routes/orders", {})).status == 405
-        assert (await mesh.ask("PUT", "/v1/routes/orders", {})).status == 403, "a web page could send that"
+async def test_what_no_service_can_be_called_has_no_policy(harness: Harness) -> None:
+    assert (await harness.control("PUT /v1/routes/Orders", json={})).json()["code"] == "bad-address"
+    assert (await harness.control("GET /v1/routes/reply")).json()["code"] == "bad-address"
+    assert (await harness.control("POST /v1/routes/orders", json={})).status == 405
+    assert (await harness.control("PUT /v1/routes/orders", body=b"{}", csrf=False)).status == 403, (
+        "a web page could send that"
+    )
 
-    told(story)
 
-
-def test_versions_that_never_were_are_doubted() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a", "1.0.0")
-        put = await mesh.change("PUT", "/v1/routes/orders", {"weights": {"1": 50, "7": 50}})
-        assert put.status == 200
-        assert "ever served v7 (it has v1)" in put.field("Meshq-Doubts")
-
-    told(story)
+async def test_versions_that_never_were_are_doubted(harness: Harness) -> None:
+    await register(harness, "orders", "host-a", "1.0.0")
+    put = await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 50, "7": 50}})
+    assert put.status == 200
+    assert "ever served v7 (it has v1)" in put.headers.get("Meshq-Doubts", "")
 
 
 # --- the command ------------------------------------------------------------------------------------------------------------
 
 
-def test_set_merges_and_says_what_changed() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a", "1.0.0")
-        mesh.register("orders", "host-b", "2.0.0")
-        ran = await mesh.meshq("route", "set", "orders", "--weight", "1=90", "--weight", "2=10", "--timeout", "10s")
-        assert (ran.code, ran.err) == (0, "")
-        assert ran.out.splitlines() == [
-            "weights: not set -> {1: 90, 2: 10}",
-            "timeout: not set -> 10s",
-        ]
-        ran = await mesh.meshq(
-            "route", "set", "orders", "--weight", "2=100", "--sticky", "X-User", "--unset", "timeout"
-        )
-        assert ran.out.splitlines() == [
-            "weights: {1: 90, 2: 10} -> {2: 100}",
-            "sticky: not set -> header:x-user",
-            "timeout: 10s -> not set",
-        ]
-        ran = await mesh.meshq("route", "set", "orders", "--timeout", "5s", "--dry-run")
-        assert ran.out == "timeout: not set -> 5s\n"
-        ran = await mesh.meshq("route", "clear", "orders", "--dry-run")
-        assert ran.out == "weights: {2: 100} -> not set\nsticky: header:x-user -> not set\n"
-        ran = await mesh.meshq("route", "set", "orders", "--weight", "2=100")
-        assert ran.out == "orders: nothing changed\n"
-        ran = await mesh.meshq(
-            "route", "set", "orders", "--mirror", "1=5", "--fallback", "1", "--when-absent", "fallback", "--retry", "3:1s,2s",
-            "--backlog-limit", "1000", "--allow", "shop", "--allow", "gateway", "--deprecate", "1=2027-01-31", "-o", "json",
-        )  # fmt: skip
-        assert (ran.code, ran.err) == (0, "")
-        policy = ran.json
-        since = policy["deprecated"]["1"].pop("since")
-        assert policy == {
-            "service": "orders",
-            "weights": {"2": 100},
-            "sticky": "header:x-user",
-            "mirror": {"to": "1", "percent": 5},
-            "fallback": ["1"],
-            "deprecated": {"1": {"sunset": "2027-01-31"}},
-            "retry": {"attempts": 3, "delays": ["1s", "2s"]},
-            "backlogLimit": 1000,
-            "allow": ["gateway", "shop"],
-        }
-        ran = await mesh.meshq("route", "set", "orders", "--deprecate", "2", "-o", "json")
-        assert ran.json["deprecated"]["1"]["since"] == since
-        assert sorted(ran.json["deprecated"]) == ["1", "2"]
-
-    told(story)
+async def test_set_merges_and_says_what_changed(harness: Harness) -> None:
+    await register(harness, "orders", "host-a", "1.0.0")
+    await register(harness, "orders", "host-b", "2.0.0")
+    ran = await harness.cli("route", "set", "orders", "--weight", "1=90", "--weight", "2=10", "--timeout", "10s")
+    assert (ran.code, ran.err) == (0, "")
+    assert ran.out.splitlines() == [
+        "weights: not set -> {1: 90, 2: 10}",
+        "timeout: not set -> 10s",
+    ]
+    ran = await harness.cli("route", "set", "orders", "--weight", "2=100", "--sticky", "X-User", "--unset", "timeout")
+    assert ran.out.splitlines() == [
+        "weights: {1: 90, 2: 10} -> {2: 100}",
+        "sticky: not set -> header:x-user",
+        "timeout: 10s -> not set",
+    ]
+    ran = await harness.cli("route", "set", "orders", "--timeout", "5s", "--dry-run")
+    assert ran.out == "timeout: not set -> 5s\n"
+    ran = await harness.cli("route", "clear", "orders", "--dry-run")
+    assert ran.out == "weights: {2: 100} -> not set\nsticky: header:x-user -> not set\n"
+    ran = await harness.cli("route", "set", "orders", "--weight", "2=100")
+    assert ran.out == "orders: nothing changed\n"
+    ran = await harness.cli(
+        "route", "set", "orders", "--mirror", "1=5", "--fallback", "1", "--when-absent", "fallback", "--retry", "3:1s,2s",
+        "--backlog-limit", "1000", "--allow", "shop", "--allow", "gateway", "--deprecate", "1=2027-01-31", "-o", "json",
+    )  # fmt: skip
+    assert (ran.code, ran.err) == (0, "")
+    policy = ran.json()
+    since = policy["deprecated"]["1"].pop("since")
+    assert policy == {
+        "service": "orders",
+        "weights": {"2": 100},
+        "sticky": "header:x-user",
+        "mirror": {"to": "1", "percent": 5},
+        "fallback": ["1"],
+        "deprecated": {"1": {"sunset": "2027-01-31"}},
+        "retry": {"attempts": 3, "delays": ["1s", "2s"]},
+        "backlogLimit": 1000,
+        "allow": ["gateway", "shop"],
+    }
+    ran = await harness.cli("route", "set", "orders", "--deprecate", "2", "-o", "json")
+    assert ran.json()["deprecated"]["1"]["since"] == since
+    assert sorted(ran.json()["deprecated"]) == ["1", "2"]
 
 
-def test_a_fallback_list_is_never_silently_without_effect() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        mesh.register("orders", "host-a", "1.0.0")
+async def test_a_fallback_list_is_never_silently_without_effect(harness: Harness) -> None:
+    await register(harness, "orders", "host-a", "1.0.0")
 
-        def stored() -> tuple[tuple[int, ...], WhenAbsent]:
-            policy = mesh.registry.snapshot().policies["orders"]
-            return policy.fallback, policy.when_absent
+    async def stored() -> tuple[tuple[int, ...], WhenAbsent]:
+        policy = (await harness.registry.snapshot()).policies["orders"]
+        return policy.fallback, policy.when_absent
 
-        async def put(*options: str) -> str:
-            ran = await mesh.meshq("route", "set", "orders", *options)
-            assert ran.code == 0, ran.err
-            return ran.err
+    async def put(*options: str) -> str:
+        ran = await harness.cli("route", "set", "orders", *options)
+        assert ran.code == 0, ran.err
+        return ran.err
 
-        for before in (("--timeout", "10s"), ("--when-absent", "wait"), ("--when-absent", "fail")):
-            await put(*before)
-            assert await put("--fallback", "1") == ""
-            assert stored() == ((1,), WhenAbsent.FALLBACK)
-            assert await put("--unset", "fallback") == ""
-            assert stored() == ((), WhenAbsent.WAIT)
-        doubt = await put("--fallback", "1", "--when-absent", "wait")
-        assert doubt == "meshq: whenAbsent: wait turns fallback off\n"
-        await put("--timeout", "5s")
-        assert stored() == ((1,), WhenAbsent.WAIT), "what has nothing to do with it leaves it"
-
-    told(story)
+    for before in (("--timeout", "10s"), ("--when-absent", "wait"), ("--when-absent", "fail")):
+        await put(*before)
+        assert await put("--fallback", "1") == ""
+        assert await stored() == ((1,), WhenAbsent.FALLBACK)
+        assert await put("--unset", "fallback") == ""
+        assert await stored() == ((), WhenAbsent.WAIT)
+    doubt = await put("--fallback", "1", "--when-absent", "wait")
+    assert doubt == "meshq: whenAbsent: wait turns fallback off\n"
+    await put("--timeout", "5s")
+    assert await stored() == ((1,), WhenAbsent.WAIT), "what has nothing to do with it leaves it"
 
 
 @pytest.mark.parametrize(
@@ -197,55 +179,51 @@ def test_a_fallback_list_is_never_silently_without_effect() -> None:
         (("route", "show", "-o", "json"), [], [POLICY]),
     ],
 )
-def test_watching_shows_a_policy_when_it_changes(
-    monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], first: object, second: object
+async def test_watching_shows_a_policy_when_it_changes(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], first: object, second: object
 ) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        loop, waits = asyncio.get_running_loop(), itertools.count()
+    sleep, waits = reach.ControlApi.wait, itertools.count()
 
-        def wait(_: reach.ControlApi, __: float) -> None:
-            """Between two looks: put once, and in the end Ctrl-C."""
-            if next(waits):
-                raise KeyboardInterrupt
-            asyncio.run_coroutine_threadsafe(mesh.change("PUT", "/v1/routes/orders", POLICY), loop).result()
+    async def change_policy() -> None:
+        await asyncio.sleep(0.5)
+        await harness.control("PUT /v1/routes/orders", json=POLICY)
 
-        monkeypatch.setattr(reach.ControlApi, "wait", wait)
-        ran = await mesh.meshq(*arguments, "--watch")
-        assert (ran.code, [json.loads(line) for line in ran.out.splitlines()]) == (0, [first, second])
+    def wait(api: reach.ControlApi, _: float) -> None:
+        """Poll twice, and then press Ctrl-C."""
+        if next(waits):
+            raise KeyboardInterrupt
+        sleep(api, 1)
 
-    told(story)
-
-
-def test_what_show_prints_set_takes(tmp_path: Path) -> None:
-    async def story(mesh: ControlMesh) -> None:
-        file = tmp_path / "route.yaml"
-        file.write_bytes(YAML_TEXT)
-        ran = await mesh.meshq("route", "set", "orders", "--file", str(file))
-        assert ran.code == 0
-        assert "meshq: weights: no instance of orders ever served v1" in ran.err
-        shown = await mesh.meshq("route", "show", "orders")
-        assert YAML(typ="safe").load(shown.out)["weights"] == {"1": 90, "2": 10}
-        ran = await mesh.meshq("route", "set", "orders", "--file", "-", stdin=shown.out)
-        assert ran.out == "orders: nothing changed\n"
-        ran = await mesh.meshq("route", "set", "orders", "--file", "-", "--weight", "2=1", stdin="timeout: 5s")
-        assert "whenAbsent: fail -> not set" in ran.out.splitlines(), "nothing of the present one stays"
-        table = await mesh.meshq("route", "show")
-        assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "1"]
-        assert (await mesh.meshq("route", "clear", "orders")).out == "the route policy of orders is removed\n"
-        gone = await mesh.meshq("route", "show", "orders")
-        assert (gone.code, gone.out) == (1, "")
-        assert gone.err.startswith("meshq: orders has no route policy")
-        assert (await mesh.meshq("route", "clear", "orders")).code == 1
-        assert (await mesh.meshq("route", "show", "-o", "json")).json == []
-
-    told(story)
+    harness.spawn(change_policy())
+    monkeypatch.setattr(reach.ControlApi, "wait", wait)
+    ran = await harness.cli(*arguments, "--watch")
+    assert (ran.code, [json.loads(line) for line in ran.out.splitlines()]) == (0, [first, second])
 
 
-def test_what_the_mesh_refuses_is_1_with_every_fault() -> None:
-    async def story(mesh: ControlMesh) -> None:
-        ran = await mesh.meshq("route", "set", "orders", "--weight", "x=1", "--timeout", "soon")
-        assert ran.code == 1
-        assert "weights" in ran.err
-        assert "timeout" in ran.err
+async def test_what_show_prints_set_takes(harness: Harness, tmp_path: Path) -> None:
+    file = tmp_path / "route.yaml"
+    file.write_bytes(YAML_TEXT)
+    ran = await harness.cli("route", "set", "orders", "--file", str(file))
+    assert ran.code == 0
+    assert "meshq: weights: no instance of orders ever served v1" in ran.err
+    shown = await harness.cli("route", "show", "orders")
+    assert YAML(typ="safe").load(shown.out)["weights"] == {"1": 90, "2": 10}
+    ran = await harness.cli("route", "set", "orders", "--file", "-", stdin=shown.out)
+    assert ran.out == "orders: nothing changed\n"
+    ran = await harness.cli("route", "set", "orders", "--file", "-", "--weight", "2=1", stdin="timeout: 5s")
+    assert "whenAbsent: fail -> not set" in ran.out.splitlines(), "nothing of the present one stays"
+    table = await harness.cli("route", "show")
+    assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "1"]
+    assert (await harness.cli("route", "clear", "orders")).out == "the route policy of orders is removed\n"
+    gone = await harness.cli("route", "show", "orders")
+    assert (gone.code, gone.out) == (1, "")
+    assert gone.err.startswith("meshq: orders has no route policy")
+    assert (await harness.cli("route", "clear", "orders")).code == 1
+    assert (await harness.cli("route", "show", "-o", "json")).json() == []
 
-    told(story)
+
+async def test_what_the_mesh_refuses_is_1_with_every_fault(harness: Harness) -> None:
+    ran = await harness.cli("route", "set", "orders", "--weight", "x=1", "--timeout", "soon")
+    assert ran.code == 1
+    assert "weights" in ran.err
+    assert "timeout" in ran.err

@@ -2,12 +2,15 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from meshq.core import topology
 from meshq.core.scaling import deployment
+from meshq.ports import Publication
 from meshq.scaling.app import instances
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
 from meshq.scaling.keda import KedaScaler
@@ -111,7 +114,8 @@ async def test_message_in_flight_at_the_last_draining_instance_needs_a_replica(
     await orders.api("POST /v1/self/drain")
 
     assert await desired_during(harness, 40) == [1]
-    assert (await signal(harness))["past"][0]["desired"] == 1
+    row = await signal(harness)
+    assert (row["past"][0]["desired"], row["held"]) == (1, "")
 
 
 @pytest.mark.parametrize("kind", ["request-reply", "durable"])
@@ -209,6 +213,17 @@ async def test_spooled_message_keeps_its_sender_and_activates_its_target(harness
 
     assert await desired_during(harness, 40, "shop.v1") == [1]
     assert (await signal(harness))["desired"] == 1
+
+
+async def test_backlog_of_an_external_queue_counts_for_the_service_that_consumes_it(harness: Harness) -> None:
+    (queue,) = topology.calls("orders.v1").queues
+    await (await harness.broker_client()).declare(topology.Topology(queues=(replace(queue, name="invoices"),)))
+    orders = await start_orders(harness)
+    await orders.api("PUT /v1/subscriptions/invoices", json={"from": {"queue": "invoices"}, "path": "/"})
+    await orders.api("POST /v1/self/pause")
+    await harness.publish_raw(Publication("", "invoices", b"x", "1", "invoice", plain={}), "legacy")
+
+    assert (await signal(harness))["ready"] == 1
 
 
 async def test_dependency_of_a_waiting_instance_gets_a_replica(harness: Harness) -> None:

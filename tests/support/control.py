@@ -1,0 +1,60 @@
+"""Puts registrations, queues and messages into a harness without sidecars, for tests of the control API and the CLI."""
+
+from typing import Any
+
+from meshq.core import dead, topology
+from meshq.core.instances import Instance, ServiceRecord, State
+from meshq.core.message import DeadLetter, Request, encode_dead_letter, encode_request
+from meshq.core.names import parse_version
+from meshq.ports import Publication
+from tests.support.harness import Harness
+
+SECRET, OLD_SECRET = "0123456789abcdef-new", "0123456789abcdef-old"
+ORDERS, BILLING = "orders.v2", "billing.v1"
+QUEUES = topology.service(ORDERS) + topology.service(BILLING)
+USER = "orders"
+
+
+async def register(
+    harness: Harness, service: str, instance_id: str, version: str = "1.0.0", state: State = State.READY
+) -> int:
+    """Register an instance as a sidecar does, and return its generation. Its lease expires after 15 s."""
+    parsed = parse_version(version)
+    instance = Instance(service, instance_id, parsed, (parsed.major,), state, f"{instance_id}:3600")
+    return await harness.registry.register(instance)
+
+
+async def get_service(harness: Harness, name: str) -> ServiceRecord:
+    return (await harness.registry.snapshot()).services[name]
+
+
+async def get_instance(harness: Harness, service: str, instance_id: str) -> Instance:
+    (instance,) = (each for each in (await get_service(harness, service)).instances if each.id == instance_id)
+    return instance
+
+
+async def declare(harness: Harness, queues: topology.Topology) -> None:
+    await (await harness.broker_client(USER)).declare(queues)
+
+
+async def existing_queues(harness: Harness, *names: str) -> list[str]:
+    return [stats.queue for stats in harness.hub.stats(names)]
+
+
+async def publish(harness: Harness, key: str, exchange: str = topology.CALLS) -> None:
+    """Publish an opaque message with a routing key such as `orders.v1.work`."""
+    await harness.publish_raw(Publication(exchange, key, b"x", "1", "call"), USER)
+
+
+async def add_dead_letter(
+    harness: Harness, number: int, reason: str = dead.REJECTED, topic: str = ORDERS, **fields: Any
+) -> None:
+    """Add a dead letter that is `number` minutes old, and has that number in its id and path."""
+    request = Request(f"{number:032x}", "POST", b"/orders/%d" % number, [(b"X-Number", b"1")], b"%d" % number, "shop")
+    request = request._replace(accepted_ms=harness.now_ms, **fields)
+    letter = DeadLetter(
+        request.id, reason, "injected", topology.work_queue(topic), harness.now_ms - number * 60_000,
+        "orders/2.0.0/host-a", encode_request(request), 422, b"no such article", 1, "shop",
+    )  # fmt: skip
+    queue = topology.dead_queue(topic)
+    await harness.publish_raw(Publication(topology.DEAD, queue, encode_dead_letter(letter), request.id, "dead"), USER)
