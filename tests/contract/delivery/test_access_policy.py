@@ -19,7 +19,7 @@ from meshq.cli.main import app
 from meshq.core.names import OPERATOR
 from meshq.core.policy import Policy
 from meshq.core.topology import CALLS
-from tests.support.cli_runs import Ran
+from tests.support.harness import CliResult
 from tests.support.processes.pods import PATIENCE, mesh
 from tests.support.registries import put_policies
 from tests.support.servers.management import unique
@@ -48,7 +48,7 @@ class PolicyFile(NamedTuple):
         broker, registry = f"amqp://{hosts}", self.redis_url
         self.file.write_text(json.dumps({"mesh": self.mesh, "broker": broker, "registry": registry, "services": named}))
 
-    def run(self, *arguments: str, secret: str = SECRET) -> Ran:
+    def run(self, *arguments: str, secret: str = SECRET) -> CliResult:
         host, port = self.cluster.management.addresses[0]
         environment = {
             "MESHQ_BROKER_URL": self.cluster.url("/"),
@@ -59,7 +59,7 @@ class PolicyFile(NamedTuple):
         done = CliRunner(env=environment).invoke(app, ["policy", *arguments[:1], str(self.file), *arguments[1:]])
         if done.exception is not None and not isinstance(done.exception, SystemExit):
             raise done.exception
-        return Ran(done.exit_code, done.stdout, done.stderr)
+        return CliResult(done.exit_code, done.stdout, done.stderr)
 
     def settings(self, service: str, secret: str = SECRET) -> dict[str, str]:
         """What the service's Secret tells its sidecar."""
@@ -85,8 +85,8 @@ def policy_file(request: pytest.FixtureRequest, redis_url: str, tmp_path: Path) 
             client.acl_deluser(*ours)
 
 
-def changed(ran: Ran) -> set[tuple[str, str, str]]:
-    return {(row["change"], row["what"], row["name"].partition("-m-")[0]) for row in ran.json}
+def changed(ran: CliResult) -> set[tuple[str, str, str]]:
+    return {(row["change"], row["what"], row["name"].partition("-m-")[0]) for row in ran.json()}
 
 
 def test_what_apply_gives_diff_finds_again(policy_file: PolicyFile) -> None:
