@@ -150,6 +150,8 @@ class AmqpBroker:
         self._changed = asyncio.Event()
         self._asserting = asyncio.Lock()
         """Held while queues are declared or deleted."""
+        self._declared: Topology | None = None
+        """The topology that is known to exist on the broker. It is declared again if the wanted one differs."""
         self._asserted = asyncio.Event()
         """Set after each attempt to declare the topology."""
         self.priorities: Priorities | None = None
@@ -326,6 +328,8 @@ class AmqpBroker:
         declarer = Declarer(connection, self.user)
         try:
             async with self._asserting:
+                self._declared = None  # otherwise, declaring the same parts again would look like no change
+                self._changed.set()  # clears the faults of the withdrawn parts
                 faults = await declarer.take_away(without(gone, self._desired.all))
             for queue in await amqp_topology.quiet(declarer, [queue.name for queue in gone.queues]):
                 async with self._asserting:
@@ -377,7 +381,7 @@ class AmqpBroker:
     async def _consume_session(self, connection: FastConnection) -> None:
         self.priorities = priorities_of(connection.server_properties)
         declarer = Declarer(connection, self.user)
-        asserted: Topology | None = None
+        self._declared = None
         declaring: list[asyncio.Future[None]] = []
         try:
             while True:
@@ -385,18 +389,18 @@ class AmqpBroker:
                 declaring, self._declaring = self._declaring, []
                 refusals: list[str] = []
                 if self._subscriptions.any_dropped:
-                    asserted = None  # a queue was deleted, so check the others too
-                if asserted != self._desired.all:
+                    self._declared = None  # a queue was deleted, so check the others too
+                if self._declared != self._desired.all:
                     async with self._asserting:
                         wanted = self._desired.all
                         refusals += await declarer.assert_all(wanted)
-                    asserted = None if refusals else wanted
+                    self._declared = None if refusals else wanted
                 if self._replies is not None and not self._replies.key:
                     await self._replies.open(connection, declarer)
                     self._said = None  # the new reply queue is news for callers too
                 consumed = await self._subscriptions.consume_all(connection)
                 if consumed:
-                    asserted = None
+                    self._declared = None
                 self._refuse(refusals + consumed)
                 self._asserted.set()
                 self._consuming.up()

@@ -476,6 +476,20 @@ async def test_declaring_again_changes_nothing(backend: BrokerBackend) -> None:
     assert len(await inbox.count(1)) == 1
 
 
+@pytest.mark.parametrize("backlog", [0, 1], ids=["queue deleted", "queue only unbound"])
+async def test_topology_is_restored_when_declared_again_after_a_withdrawal(
+    backend: BrokerBackend, backlog: int
+) -> None:
+    client = await backend.connect()
+    await client.declare(queue(ORDERS))
+    await published(client, *[message(ORDERS)] * backlog)
+    await client.withdraw(queue(ORDERS))
+
+    await client.declare(queue(ORDERS))
+
+    assert await published(client, message(ORDERS)) == [Published.CONFIRMED]
+
+
 async def test_a_queue_with_other_arguments_is_a_fault_and_all_else_works(backend: BrokerBackend) -> None:
     first, second = await backend.connect(), await backend.connect()
     await first.declare(queue(ORDERS, limit=50))
