@@ -37,6 +37,7 @@ from tests.support.servers.processes import NoServer
 from tests.support.servers.processes import free_port as find_free_port
 from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
+from tests.support.servers.vhosts import mesh_vhost
 
 # Fast is the same examples every time, so that a failure in CI is the change's own; deep looks for new ones.
 settings.register_profile(
@@ -208,9 +209,8 @@ def harness(request: pytest.FixtureRequest) -> Iterator[Harness]:
         yield Harness()
         return
     cluster: Cluster = request.getfixturevalue(broker)
-    vhost = cluster.new_vhost()
-    yield Harness(cluster.url(vhost))
-    cluster.delete_vhost(vhost)
+    with mesh_vhost(request, cluster) as vhost:
+        yield Harness(cluster, vhost)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -19,6 +19,7 @@ from tests.contract.registry.redis_backends import RegistryOn, StoreOn, redis_ba
 from tests.contract.store.backends import EmbeddedStoreBackend, StoreBackend
 from tests.support.servers.find import LONG
 from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.vhosts import mesh_vhost
 
 TEST_SECONDS = 240
 
@@ -54,9 +55,8 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBa
         yield EmbeddedBackend(tmp_path / "broker.db" if request.param == "embedded on disk" else None)
         return
     cluster: Cluster = request.getfixturevalue(request.param)
-    vhost = cluster.new_vhost()
-    yield RabbitBackend(cluster.url(vhost))
-    cluster.delete_vhost(vhost)
+    with mesh_vhost(request, cluster) as vhost:
+        yield RabbitBackend(cluster.url(vhost))
 
 
 @pytest.fixture(params=REGISTRIES)

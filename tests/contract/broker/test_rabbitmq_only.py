@@ -13,14 +13,10 @@ from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.control.app import mesh_on
 from meshq.core import topology
-from meshq.core.http import HttpResponse
-from meshq.core.message import decode
 from meshq.core.topology import EVENTS, Topology, log_queue, shared
 from meshq.ports import BrokerState, Delivery, Peeked, Priorities, Publication, Published, QueueStats
-from meshq_sidecar.inbound import settling
 from scripts import gen_definitions as definitions
 from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, published, queue
-from tests.contract.delivery.test_durable import DEAD, SENT, mesh_over
 from tests.support.servers.rabbitmq import Cluster
 
 ORDERS = "meshq.orders.v1.work"
@@ -404,39 +400,3 @@ async def test_the_server_says_what_it_is_and_so_what_priorities_mean(rabbit: Ra
     assert server["product"] == "RabbitMQ"
     major = int(server["version"].split(".")[0])
     assert client.priorities is (Priorities.IGNORED if major < 4 else Priorities.TWO_LEVELS)
-
-
-# --- a policy on the virtual host -----------------------------------------------------------------------------------------
-
-
-async def test_where_a_policy_bounds_every_queue_dead_letters_and_results_wait_for_room(
-    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Managed brokers set such a policy. Where a queue says nothing else, its oldest messages go."""
-    monkeypatch.setattr(settling, "MOST_AGAIN", 0.2)
-    bound = {"pattern": ".*", "apply-to": "queues", "definition": {"max-length": 3}}
-    rabbit.operate("PUT", "policies", "bound", bound)
-    idents, results = [f"m{n:02}" for n in range(15)], topology.results_queue("till")
-    async with mesh_over(rabbit) as mesh:
-        await mesh.checkout.declare(topology.results("till"))
-        await mesh.node("i-1")
-        mesh.answer = lambda handled: HttpResponse(422, [], b"no such customer")
-        for ident in idents:
-            await mesh.send(SENT._replace(id=ident, caller="till"), reply_to=topology.results_key("till"))
-        await mesh.handled.count(15)
-
-        async def full() -> bool:
-            return all((found.ready or 0) >= 3 for found in await mesh.checkout.stats([DEAD, results]))
-
-        await eventually(full)
-        told = Recorder[str]()
-
-        def take(delivery: Delivery) -> None:
-            for message in decode(delivery.body):
-                told(message.id)
-            delivery.ack()
-
-        mesh.checkout.subscribe(results, 10, take)
-        assert sorted(letter.id for letter in await mesh.dead(15)) == idents
-        assert sorted(await told.count(15)) == idents
-        await mesh.nothing_left()

@@ -1,376 +1,316 @@
-"""Durable messages in, as far as the broker has a part in it: what comes back when, in which order, and to whom."""
+"""Calls, as far as the broker takes part in them: confirms, delays, redelivery, dead-lettering and ordering."""
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from itertools import pairwise
-from typing import Any
+from collections.abc import Sequence
 
 import pytest
-from tests.support.backends.receiver import TOPIC, Receiver
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core import topology
-from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
-from meshq.core.message import DeadLetter, Fault, Request, Response, decode, encode
-from meshq.core.names import parse_version
-from meshq.core.policy import RetryPolicy
-from meshq.ports import Broker, Delivery, Publication, Published
-from meshq_sidecar.inbound.received import Identity, Source
-from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
+from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only
+from tests.contract.delivery.external_client import ExternalClient
+from tests.contract.delivery.helpers import (
+    cut_connection,
+    dead_letters,
+    numbers_of,
+    pause,
+    received,
+    received_numbers,
+    requests_of,
+    resume,
+    wait_for_consumers,
+    wait_for_depth,
+    wait_for_result,
+)
+from tests.support.harness import AppRequest, Harness, Pod
 
-SENDER = "checkout"
-WORK, DEAD = topology.work_queue(TOPIC), topology.dead_queue(TOPIC)
+WORK = "meshq.orders.v1.work"
+ASYNC = {"Prefer": "respond-async"}
 KEYS = "a", "b6", "b14"
-"""Of one partition."""
-ORDERED = topology.key_queue(TOPIC, topology.partition_of(KEYS[0]))
-SENT = Request("m1", "POST", b"/a", [(b"X", b"1")], b"x", SENDER, accepted_ms=1)
-
-RETRY = RetryPolicy(3, (0.0,))
+"""Ordering keys of the same partition."""
+PARTITION = topology.key_queue("orders.v1", topology.partition_of(KEYS[0]))
 
 
-class Handled:
-    """One request at the app."""
-
-    def __init__(self, node: str, request: HttpRequest) -> None:
-        headers = {name.decode(): value.decode() for name, value in request.headers}
-        self.node = node
-        self.ident = headers["Meshq-Message-Id"]
-        self.attempt = int(headers["Meshq-Attempt"])
-        self.key = headers.get("Meshq-Key", "")
-        self.request = request
+async def send_numbers(checkout: Pod, count: int) -> list[str]:
+    return await asyncio.gather(*(checkout.send("orders", body=b"%d" % number) for number in range(count)))
 
 
-class App:
-    """Answers at once, or after `seconds`."""
-
-    def __init__(self, mesh: "Mesh", node: str) -> None:
-        self._mesh = mesh
-        self._node = node
-
-    def request(
-        self, request: HttpRequest, timeout: float, done: Callable[[HttpResponse | Failed], None]
-    ) -> Callable[[], None]:
-        handled = Handled(self._node, request)
-        answer = self._mesh.answer(handled)
-        self._mesh.handled(handled)
-        asyncio.get_running_loop().call_later(self._mesh.seconds, done, answer)
-        return lambda: None
-
-    async def close(self) -> None: ...
+async def send_ordered(checkout: Pod, count: int) -> None:
+    """Send the numbers up to `count` with each of KEYS."""
+    for number in range(count):
+        await asyncio.gather(*(checkout.send("orders", body=b"%d" % number, headers={"Meshq-Key": k}) for k in KEYS))
 
 
-class Node:
-    """One instance of `orders`."""
-
-    def __init__(self, mesh: "Mesh", broker: Broker, name: str, retry: RetryPolicy, prefetch: int) -> None:
-        self.broker = broker
-        identity = Identity("orders", parse_version("2.1.0"), name)
-        self.receiver = Receiver(
-            broker,
-            mesh.store,
-            mesh.clock,
-            App(mesh, name),
-            identity=identity,
-            concurrency=8,
-            prefetch=prefetch,
-            retry=retry,
-        )
-        self.work = self.receiver.work
-
-    async def until_stopped(self) -> None:
-        idle = asyncio.Event()
-        self.work.when_idle(idle.set)
-        await asyncio.wait_for(idle.wait(), 60)
-        await eventually(self._consumes_nothing)
-
-    async def _consumes_nothing(self) -> bool:
-        return self.work.queues.consuming == 0
+def by_key(requests: Sequence[AppRequest]) -> dict[str, list[int]]:
+    numbers = defaultdict(list)
+    for request in requests:
+        numbers[request.headers["Meshq-Key"]].append(int(request.body))
+    return numbers
 
 
-class Mesh:
-    """Instances of `orders` over one broker, and a sender. `answer` is what the app says."""
-
-    def __init__(self, backend: BrokerBackend) -> None:
-        self.backend = backend
-        self.clock = SystemClock()
-        self.store = EmbeddedStore(self.clock)
-        self.answer: Callable[[Handled], HttpResponse | Failed] = lambda handled: HttpResponse(200, [], b"done")
-        self.seconds = 0.0
-        """How long it takes."""
-        self.handled = Recorder[Handled]()
-        self.results = Recorder[Response | Fault]()
-        self._nodes: list[Node] = []
-
-    async def open(self) -> None:
-        self.checkout = await self.backend.connect()
-        await self.checkout.declare(topology.shared() + topology.results(SENDER))
-        self.checkout.subscribe(topology.results_queue(SENDER), 100, self._on_result)
-
-    async def node(
-        self,
-        name: str,
-        *queues: str,
-        retry: RetryPolicy = RETRY,
-        prefetch: int = 20,
-    ) -> Node:
-        broker = await self.backend.connect()
-        await broker.declare(topology.shared() + topology.service(TOPIC, ordered=True) + topology.results("orders"))
-        node = Node(self, broker, name, retry, prefetch)
-        self._nodes.append(node)
-        for queue in queues or (WORK,):
-            node.work.queues.add(Source(queue, TOPIC, ordered=queue == ORDERED))
-        node.work.queues.resume()
-        return node
-
-    async def close(self) -> None:
-        for node in self._nodes:
-            await node.receiver.close()
-
-    def _on_result(self, delivery: Delivery) -> None:
-        for message in decode(delivery.body):
-            assert isinstance(message, Response | Fault)
-            self.results(message)
-        delivery.ack()
-
-    async def send(self, *requests: Request, **more: Any) -> None:
-        publications = []
-        for request in requests:
-            key = topology.work_key(TOPIC)
-            if request.key:
-                key = topology.key_key(TOPIC, topology.partition_of(request.key))
-            body, reply_to = encode(request), topology.results_key(SENDER)
-            made = Publication(topology.CALLS, key, body, request.id, "call", reply_to)
-            publications.append(made._replace(**more))
-        assert await published(self.checkout, *publications) == [Published.CONFIRMED] * len(publications)
-
-    async def dead(self, count: int = 1) -> list[DeadLetter]:
-        letters = Recorder[DeadLetter]()
-
-        def take(delivery: Delivery) -> None:
-            (letter,) = decode(delivery.body)
-            assert isinstance(letter, DeadLetter)
-            delivery.ack()
-            letters(letter)
-
-        self.checkout.subscribe(DEAD, 10, take)
-        return await letters.count(count)
-
-    async def nothing_left(self, *queues: str) -> None:
-        """Neither waiting nor handed out: what is handed out comes again when its consumers are gone."""
-        for node in self._nodes:
-            node.work.stop()
-            await node.until_stopped()
-            await node.broker.close()
-
-        async def empty() -> bool:
-            return all(figures.ready == 0 for figures in await self.checkout.stats(queues or (WORK,)))
-
-        await eventually(empty)
+async def start_ordered_pair(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    """Return the active consumer of PARTITION and its standby."""
+    active = await harness.start("orders", MESHQ_ORDERED="1", **settings)
+    await wait_for_consumers(harness, PARTITION)
+    return active, await harness.start("orders", MESHQ_ORDERED="1", **settings)
 
 
-@asynccontextmanager
-async def mesh_over(backend: BrokerBackend) -> AsyncIterator[Mesh]:
-    mesh = Mesh(backend)
-    await mesh.open()
-    try:
-        yield mesh
-    finally:
-        await mesh.close()
+async def respond_to_next(pod: Pod, count: int) -> list[AppRequest]:
+    for _ in range(count):
+        (await pod.app.next_request()).respond()
+    return pod.app.requests
 
 
-def failing(times: int, status: int = 500) -> Callable[[Handled], HttpResponse | Failed]:
-    """So many times for each message; then it works."""
-    counts: dict[str, int] = defaultdict(int)
-
-    def answer(handled: Handled) -> HttpResponse | Failed:
-        counts[handled.ident] += 1
-        return HttpResponse(status if counts[handled.ident] <= times else 200, [], b"done")
-
-    return answer
+async def is_queued(harness: Harness) -> bool:
+    return (await harness.depth(WORK)).ready == 1
 
 
-async def test_a_message_that_fails_comes_back_after_its_delay_as_it_was(backend: BrokerBackend) -> None:
-    async with mesh_over(backend) as mesh:
-        seen: list[Any] = []
-        node = await mesh.node("i-1", retry=RetryPolicy(3, (1.0,)))
-        take = node.work.on_request
-
-        def watched(consumer: Any, delivery: Delivery, *rest: Any) -> None:
-            seen.append((mesh.clock.monotonic(), delivery.reply_to, delivery.properties().get("priority")))
-            take(consumer, delivery, *rest)
-
-        node.work.on_request = watched
-        mesh.answer = failing(1)
-        await mesh.send(SENT, priority=7)
-        (result,) = await mesh.results.count(1)
-        assert isinstance(result, Response)
-        assert (result.id, result.status, result.attempt) == ("m1", 200, 2)
-        (first, *properties), (second, *again) = seen
-        assert properties == again == ["checkout.results", 7]
-        assert second - first >= 0.9
-        assert [handled.attempt for handled in mesh.handled.seen] == [1, 2]
-        await mesh.nothing_left()
+async def is_prefetched(harness: Harness) -> bool:
+    return not await is_queued(harness)
 
 
-@pytest.mark.parametrize("status", [500, None])
-async def test_a_poison_message_is_dead_after_exactly_the_attempts_set(
-    backend: BrokerBackend, status: int | None
+# --- sending ----------------------------------------------------------------------------------------------------------
+
+
+@all_brokers
+async def test_accepted_calls_are_in_the_queue(harness: Harness) -> None:
+    await (await harness.start("orders")).terminate()
+    checkout = await harness.start_client("checkout")
+
+    call_ids = await send_numbers(checkout, 20)
+
+    await wait_for_depth(harness, WORK, 20)
+    orders = await harness.start("orders")
+    assert {request.id for request in await respond_to_next(orders, 20)} == set(call_ids)
+
+
+@all_brokers_in_gate
+async def test_call_without_a_queue_is_rejected(harness: Harness) -> None:
+    await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    keyed = {"Meshq-Key": "customer-7"}
+
+    assert (await checkout.call("nobody@1", "POST /", headers=ASYNC)).error == "unknown-service"
+    assert (await checkout.call("orders@7", "POST /", headers=ASYNC)).error == "no-such-version"
+    for headers in (keyed, keyed | ASYNC, keyed | ASYNC | {"Meshq-Delay": "1s"}):
+        response = await checkout.call("orders", "POST /", headers=headers)
+        assert (response.error, "MESHQ_ORDERED" in response.json()["detail"]) == ("bad-header", True)
+
+
+@all_brokers
+@pytest.mark.parametrize("headers", [{}, {"Meshq-Key": "customer-7"}], ids=["unordered", "ordered"])
+async def test_delayed_call_is_overtaken_by_immediate_calls(harness: Harness, headers: dict[str, str]) -> None:
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(201)
+    checkout = await harness.start_client("checkout")
+    began = harness.now
+
+    call_id = await checkout.send("orders", "POST /delayed", headers=headers | {"Meshq-Delay": "2s"})
+    reply = await checkout.call("orders", "POST /request-reply", headers=headers)
+    awaited = await checkout.call("orders", "POST /awaited", headers=headers | {"Prefer": "respond-async, wait=20"})
+
+    assert (reply.status, awaited.status) == (201, 201)
+    assert awaited.headers["Preference-Applied"] == "respond-async, wait=20"
+    assert (await wait_for_result(harness, checkout, call_id)).status == 201
+    assert [request.target for request in orders.app.requests] == ["/request-reply", "/awaited", "/delayed"]
+    assert orders.app.requests[-1].received_at - began >= 2
+
+
+@all_brokers
+async def test_no_accepted_call_is_lost_when_the_senders_connection_breaks(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    accepted: set[str] = set()
+
+    for _ in range(3):
+        count = len(checkout.broker.published)
+        sending = harness.spawn(send_numbers(checkout, 10))
+        while len(checkout.broker.published) == count:  # noqa: ASYNC110 - to break it before the confirms arrive
+            await asyncio.sleep(0)
+        cut_connection(harness, checkout)
+        accepted.update(await sending)
+
+    await harness.until(lambda: {request.id for request in orders.app.requests} == accepted)
+
+
+async def test_call_waits_for_a_short_broker_outage_but_not_for_a_long_one(harness: Harness) -> None:
+    await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+
+    with harness.faults.outage("broker", checkout):
+        call = checkout.call("orders", "POST /", headers=ASYNC)
+        await asyncio.sleep(1)
+        assert not call.done()
+    assert (await call).status == 202
+
+    harness.faults.outage("broker", checkout)
+    response = await checkout.call("orders", "POST /", headers=ASYNC)
+    assert (response.error, response.headers["Retry-After"]) == ("unavailable", "1")
+    began = harness.now
+    assert (await checkout.call("orders", "POST /", headers=ASYNC)).error == "unavailable"
+    assert harness.now == began
+
+
+# --- receiving --------------------------------------------------------------------------------------------------------
+
+
+@all_brokers_in_gate
+async def test_failing_call_is_retried_through_the_delay_queues_and_then_dead_lettered(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="2:1s")
+    orders.app.respond_with(500, b"boom")
+    checkout = await harness.start_client("checkout")
+
+    call_id = await checkout.send("orders", body=b"x", headers={"Meshq-Priority": "high"})
+
+    result = await wait_for_result(harness, checkout, call_id)
+    assert (result.status, result.headers["Meshq-Request-Status"]) == (500, "failed")
+    first, second = orders.app.requests
+    assert (second.id, second.attempt, second.body) == (call_id, 2, b"x")
+    assert second.received_at - first.received_at >= 0.9
+    (retry,) = [message for message in orders.broker.published if message.exchange == topology.DELAY]
+    assert (retry.priority, retry.reply_to) == (checkout.broker.published[0].priority, "checkout.results")
+    (letter,) = await dead_letters(harness, "orders.v1")
+    assert (letter["id"], letter["reason"], letter["attempts"], letter["excerpt"]) == (call_id, "attempts", 2, "boom")
+    await orders.terminate()
+    await wait_for_depth(harness, WORK)
+
+
+@all_brokers
+async def test_pauses_do_not_count_against_any_delivery_limit(harness: Harness) -> None:
+    """Before version 4.3, RabbitMQ counts every requeue against its own limit."""
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    await send_numbers(checkout, 4)
+    running = await orders.app.next_requests(3)  # the initial concurrency limit; the fourth waits in the sidecar
+
+    for _ in range(topology.BACKSTOP_DELIVERIES + 5):
+        await harness.until(lambda: is_prefetched(harness))
+        await pause(orders)
+        await harness.until(lambda: is_queued(harness))
+        await resume(orders)
+    for request in running:
+        request.respond()
+
+    fourth = await orders.app.next_request()
+    assert (fourth.attempt, numbers_of(orders)) == (1, [0, 1, 2, 3])
+
+
+@all_brokers_in_gate
+async def test_call_that_runs_when_the_connection_breaks_is_not_started_again(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
+    checkout = await harness.start_client("checkout")
+    call_ids = await send_numbers(checkout, 6)
+    running = await orders.app.next_requests(2)
+
+    cut_connection(harness, orders)
+    await harness.until(lambda: orders.metric("meshq_broker_reconnects_total"))
+    await harness.until(orders.is_ready)
+    orders.app.respond_with(200)
+    for request in running:
+        request.respond()
+
+    for call_id in call_ids:
+        assert (await wait_for_result(harness, checkout, call_id)).status == 200
+    assert sorted(numbers_of(orders)) == list(range(6))
+
+
+@all_brokers
+async def test_draining_instance_hands_its_prefetched_calls_to_another(harness: Harness) -> None:
+    first = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    await send_numbers(await harness.start_client("checkout"), 6)
+    running = await first.app.next_request()
+
+    shutdown = first.terminate()
+    second = await harness.start("orders")
+    await respond_to_next(second, 5)
+    running.respond()
+    await shutdown
+
+    assert await received_numbers(harness, 6, first, second) == list(range(6))
+    assert {request.attempt for request in second.app.requests} == {1}
+
+
+@rabbitmq_only
+async def test_dead_letters_and_results_wait_for_capacity_if_a_policy_limits_all_queues(
+    harness: Harness, external: ExternalClient
 ) -> None:
-    async with mesh_over(backend) as mesh:
-        await mesh.node("i-1", retry=RetryPolicy(5, (0.0,)))
-        outcome = Failed(Failure.BROKEN, "why") if status is None else HttpResponse(status, [], b"boom")
-        mesh.answer = lambda handled: outcome
-        await mesh.send(SENT)
-        (letter,) = await mesh.dead()
-        assert (letter.id, letter.reason, letter.attempts, letter.status) == ("m1", "attempts", 5, status)
-        assert [handled.attempt for handled in mesh.handled.seen] == [1, 2, 3, 4, 5]
-        (result,) = await mesh.results.count(1)
-        assert result.failed == "attempts"
-        await mesh.nothing_left()
+    """Managed brokers set such a policy. By default, a full queue would drop its oldest messages."""
+    assert harness.rabbitmq is not None
+    policy = {"pattern": r"\.(dead|results)$", "apply-to": "queues", "definition": {"max-length": 2}}
+    harness.rabbitmq.management.request("PUT", f"policies/{harness.vhost}/limit", policy)
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="16")
+    await pause(orders)
+    checkout = await harness.start_client("checkout")
+    call_ids = await send_numbers(checkout, 8)
+    await checkout.terminate()
+    orders.app.respond_with(422)
+    await resume(orders)
+    await received(harness, 8, orders)
+    await harness.until(lambda: external.depth("meshq.orders.v1.dead") >= 2)
+
+    checkout = await harness.start_client("checkout")
+
+    letters = [await external.get("meshq.orders.v1.dead") for _ in call_ids]
+    assert {letter.properties.message_id for letter in letters} == set(call_ids)
+    for call_id in call_ids:
+        assert (await wait_for_result(harness, checkout, call_id)).status == 422
 
 
-async def test_a_message_that_is_wrong_is_dead_at_once(backend: BrokerBackend) -> None:
-    async with mesh_over(backend) as mesh:
-        await mesh.node("i-1")
-        mesh.answer = lambda handled: HttpResponse(422, [], b"no such customer")
-        await mesh.send(SENT)
-        (letter,) = await mesh.dead()
-        assert (letter.reason, letter.excerpt, letter.attempts) == ("rejected", b"no such customer", 1)
-        assert letter.body == encode(SENT)
-        assert len(mesh.handled.seen) == 1
-        await mesh.nothing_left()
+# --- ordering ---------------------------------------------------------------------------------------------------------
 
 
-async def test_pauses_burn_no_attempt_however_often(backend: BrokerBackend) -> None:
-    """Before RabbitMQ 4.3 the broker counts each return toward its own limit of 50."""
-    async with mesh_over(backend) as mesh:
-        node = await mesh.node("i-1")
-        mesh.seconds = 0.01
+@all_brokers_in_gate
+async def test_each_key_stays_in_order_when_instances_hand_over(harness: Harness) -> None:
+    """Every hand-over requeues the prefetched messages. Each is still processed once, in its place."""
+    active, standby = pods = await start_ordered_pair(harness)
+    await send_ordered(await harness.start_client("checkout"), 4)
 
-        def answer(handled: Handled) -> HttpResponse | Failed:
-            if len(mesh.handled.seen) >= 2 * topology.BACKSTOP_DELIVERIES:
-                return HttpResponse(200, [])
-            node.work.queues.pause()
-            node.work.queues.breaker.succeeded()
-            asyncio.get_running_loop().call_later(0.02, node.work.queues.resume)
-            return Failed(Failure.REFUSED, "the app is not ready")
+    for _ in range(4):
+        running = await active.app.next_requests(len(KEYS))
+        await pause(active)
+        for request in running:
+            request.respond()
+        await harness.until(lambda: standby.app.in_flight or len(requests_of(*pods)) == 12)  # noqa: B023
+        await resume(active)
+        active, standby = standby, active
 
-        mesh.answer = answer
-        await mesh.send(SENT)
-        (result,) = await mesh.results.count(1)
-        assert isinstance(result, Response)
-        assert {handled.attempt for handled in mesh.handled.seen} == {1}
-        await mesh.nothing_left()
+    assert by_key(requests_of(*pods)) == {key: [0, 1, 2, 3] for key in KEYS}
 
 
-async def test_what_runs_when_the_connection_is_lost_runs_once(backend: BrokerBackend) -> None:
-    async with mesh_over(backend) as mesh:
-        node = await mesh.node("i-1")
-        mesh.seconds = 1.0
-        await mesh.send(*(SENT._replace(id=f"m{n}") for n in range(30)))
-        await mesh.handled.count(8)
-        await backend.cut(node.broker)
-        await mesh.results.count(30)
-        idents = [handled.ident for handled in mesh.handled.seen]
-        assert sorted(idents) == sorted({f"m{n}" for n in range(30)}), "the one process had all of them"
-        await mesh.nothing_left()
+@all_brokers_in_gate
+async def test_each_key_stays_in_order_when_an_instance_is_lost(harness: Harness) -> None:
+    active, standby = await start_ordered_pair(harness)
+    standby.app.respond_with(200)
+    await send_ordered(await harness.start_client("checkout"), 4)
+    await active.app.next_requests(len(KEYS))
+
+    await active.kill()
+
+    assert by_key(await received(harness, 12, standby)) == {key: [0, 1, 2, 3] for key in KEYS}
 
 
-async def test_what_one_instance_gives_back_another_takes(backend: BrokerBackend) -> None:
-    async with mesh_over(backend) as mesh:
-        one = await mesh.node("i-1")
-        mesh.seconds = 0.2
-        await mesh.send(*(SENT._replace(id=f"m{n}") for n in range(20)))
-        await mesh.handled.count(8)
-        await mesh.node("i-2")
-        one.work.stop()
-        await mesh.results.count(20)
-        assert sorted(handled.ident for handled in mesh.handled.seen) == sorted(f"m{n}" for n in range(20))
-        assert {handled.attempt for handled in mesh.handled.seen} == {1}
-        await mesh.nothing_left()
+@all_brokers
+async def test_order_holds_through_retries_and_a_hand_over_during_them(harness: Harness) -> None:
+    active, standby = await start_ordered_pair(harness, MESHQ_RETRY="5:30s")
+    active.app.handler = lambda request: request.respond(500 if request.headers["Meshq-Key"] == KEYS[0] else 200)
+    standby.app.respond_with(200)
+    await send_ordered(await harness.start_client("checkout"), 4)
+    await received(harness, 9, active)
+
+    await pause(active)
+
+    expected = {key: [0, 1, 2, 3] for key in KEYS} | {KEYS[0]: [0, 0, 1, 2, 3]}
+    assert by_key(await received(harness, 13, active, standby)) == expected
 
 
-# --- in order --------------------------------------------------------------------------------------------------------------------
+@all_brokers
+async def test_poison_message_blocks_its_key_only_until_it_is_dead_lettered(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_ORDERED="1", MESHQ_RETRY="3:0s")
+    poison = KEYS[0], b"1"
+    orders.app.handler = lambda sent: sent.respond(500 if (sent.headers["Meshq-Key"], sent.body) == poison else 200)
 
+    await send_ordered(await harness.start_client("checkout"), 3)
 
-def in_order(count: int) -> list[Request]:
-    """So many of each key, in turn."""
-    return [SENT._replace(id=f"{key}-{n}", key=key) for n in range(count) for key in KEYS]
-
-
-def by_key(handled: list[Handled]) -> dict[str, list[int]]:
-    found: dict[str, list[int]] = defaultdict(list)
-    for each in handled:
-        found[each.key].append(int(each.ident.rpartition("-")[2]))
-    return found
-
-
-async def test_each_key_is_in_order_while_instances_give_it_to_each_other(backend: BrokerBackend) -> None:
-    """Promise 6: each message once, in its place, although every hand-over returns what had been fetched."""
-    async with mesh_over(backend) as mesh:
-        mesh.seconds = 0.005
-        one, two = await mesh.node("i-1", ORDERED), await mesh.node("i-2", ORDERED)
-        two.work.queues.pause()
-        await mesh.send(*in_order(60))
-        for pausing, going_on in [(one, two), (two, one)] * 3:
-            await mesh.handled.count(len(mesh.handled.seen) + 9)
-            pausing.work.queues.pause()
-            going_on.work.queues.resume()
-        await mesh.results.count(180)
-        assert by_key(mesh.handled.seen) == {key: list(range(60)) for key in KEYS}
-        assert {handled.node for handled in mesh.handled.seen} == {"i-1", "i-2"}
-        await mesh.nothing_left(ORDERED)
-
-
-async def test_each_key_is_in_order_when_instances_are_lost(backend: BrokerBackend) -> None:
-    """What ran when its connection was lost may run twice; nothing is left out, and nothing comes before its time."""
-    async with mesh_over(backend) as mesh:
-        mesh.seconds = 0.005
-        nodes = [await mesh.node("i-1", ORDERED), await mesh.node("i-2", ORDERED)]
-        await mesh.send(*in_order(60))
-        for number in range(4):
-            await mesh.handled.count(len(mesh.handled.seen) + 9)
-            await backend.cut(nodes[number % 2].broker)
-        await mesh.results.until(lambda seen: len({result.id for result in seen}) == 180)
-        for key, numbers in by_key(mesh.handled.seen).items():
-            assert set(numbers) == set(range(60))
-            reached = -1
-            for number in numbers:
-                assert number <= reached + 1, f"{key}: {numbers}"
-                reached = max(reached, number)
-            assert sum(later < earlier for earlier, later in pairwise(numbers)) <= 4
-        await mesh.nothing_left(ORDERED)
-
-
-async def test_order_holds_through_retries_and_a_hand_over_in_the_middle_of_them(backend: BrokerBackend) -> None:
-    async with mesh_over(backend) as mesh:
-        retry = RetryPolicy(5, (0.3,))
-        one, _ = await mesh.node("i-1", ORDERED, retry=retry), await mesh.node("i-2", ORDERED, retry=retry)
-        mesh.answer = lambda handled: HttpResponse(
-            500 if handled.ident == f"{KEYS[0]}-0" and len(mesh.handled.seen) < 12 else 200, []
-        )
-        await mesh.send(*in_order(4))
-        await mesh.handled.count(9)
-        one.work.queues.pause()
-        await mesh.results.count(12)
-        found = by_key(mesh.handled.seen)
-        first = found.pop(KEYS[0])
-        assert [number for number in first if number] == [1, 2, 3]
-        assert first[: first.count(0)] == [0] * first.count(0), "those behind it waited"
-        assert found == {key: [0, 1, 2, 3] for key in KEYS[1:]}, "the others did not"
-        await mesh.nothing_left(ORDERED)
-
-
-async def test_a_poison_message_lets_the_next_of_its_key_go_on(backend: BrokerBackend) -> None:
-    async with mesh_over(backend) as mesh:
-        await mesh.node("i-1", ORDERED)
-        mesh.answer = lambda handled: HttpResponse(500 if handled.ident == f"{KEYS[0]}-1" else 200, [])
-        await mesh.send(*in_order(3))
-        await mesh.results.count(9)
-        (letter,) = await mesh.dead()
-        assert (letter.id, letter.attempts) == (f"{KEYS[0]}-1", 3)
-        assert by_key(mesh.handled.seen)[KEYS[0]] == [0, 1, 1, 1, 2]
-        await mesh.nothing_left(ORDERED)
+    assert by_key(await received(harness, 11, orders))[KEYS[0]] == [0, 1, 1, 1, 2]
+    assert [(letter["key"], letter["attempts"]) for letter in await dead_letters(harness, "orders.v1")] == [("a", 3)]

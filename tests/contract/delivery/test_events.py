@@ -1,484 +1,386 @@
-"""Events from publisher to app, over every broker: the sidecar's own parts, an app that answers as the test says."""
+"""Events from the publisher's HTTP request to the subscriber's application."""
 
 import asyncio
-import json
-from collections import Counter, defaultdict
-from collections.abc import Callable
+from datetime import datetime
+from typing import Any
 
-from meshq.core import dead
-from meshq.core.http import Failed, Failure, HttpResponse, header
-from meshq.core.message import DeadLetter, decode
-from meshq.core.topology import dead_queue, subscription_queue
-from meshq.ports import Delivery, Publication, Published
-from tests.contract.broker.backends import BrokerBackend, Recorder, eventually
-from tests.contract.delivery.event_rigs import OK, Member, Mesh, Posted, numbers, subscription
+import pytest
 
-SETTLED = "payments.settled"
+from meshq.ports import Published
+from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
+from tests.contract.delivery.helpers import (
+    EVENT,
+    dead_letters,
+    numbers_of,
+    pause,
+    publish_numbers,
+    received,
+    received_numbers,
+    resume,
+    start_subscriber,
+    subscription,
+    wait_for_consumers,
+    wait_for_depth,
+)
+from tests.support.harness import AppRequest, Harness, Pod, Response
+
+QUEUE = "meshq.shop.v1.on.settled"
+TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
-async def publish_numbers(publisher: Member, count: int, start: int = 0, event: str = SETTLED, **headers: str) -> None:
-    for number in range(start, start + count):
-        response = await publisher.publish(event, b"%d" % number, **headers)
-        assert response.status == 202, response.body
+async def publish_batch(pod: Pod, events: list[Any], headers: dict[str, str] | None = None) -> Response:
+    batch = {"Content-Type": "application/cloudevents-batch+json"}
+    return await pod.publish(EVENT, json=events, headers=batch | (headers or {}))
 
 
-# --- one event ------------------------------------------------------------------------------------------------------------
+def fail_first_attempt(request: AppRequest) -> None:
+    request.respond(503 if request.attempt == 1 else 200)
 
 
-async def test_an_event_arrives_as_it_was_published(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        await mesh.member("shop", "shop-a", subscription())
-        payments = await mesh.member("payments", "payments-a")
-        response = await payments.publish(
-            SETTLED, b"paid!", content_type="text/plain", x_shop="berlin", ce_subject="a%20b", ce_id="A-1"
+@all_brokers
+async def test_event_is_delivered_with_its_body_headers_and_cloudevents_defaults(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    payments = await harness.start_client("payments")
+    headers = {"Content-Type": "text/plain", "X-Shop": "berlin", "ce-subject": "a%20b", "ce-id": "A-1", "Host": "[::1]"}
+
+    before_ms = harness.now_ms
+    response = await payments.publish(EVENT, body=b"paid!", headers=headers)
+
+    message_id = response.headers["Meshq-Message-Id"]
+    assert response.status == 202
+    assert response.json() == {"id": message_id, "status": "accepted", "topic": "payments.settled.v1"}
+    assert "Meshq-Subscribers" not in response.headers
+    (request,) = await received(harness, 1, shop)
+    assert (request.method, request.target, request.body) == ("POST", "/settled", b"paid!")
+    expected = headers | {
+        "Host": "localhost",
+        "ce-specversion": "1.0",
+        "ce-source": "/payments",
+        "ce-type": EVENT,
+        "Meshq-Topic": "payments.settled.v1",
+        "Meshq-Message-Id": message_id,
+        "Meshq-Attempt": "1",
+    }
+    assert {name: request.headers.get(name) for name in expected} == expected
+    assert "Idempotency-Key" not in request.headers
+    assert before_ms <= round(datetime.fromisoformat(request.headers["ce-time"]).timestamp() * 1000) <= harness.now_ms
+    assert request.headers["traceparent"].startswith("00-")
+
+
+@pytest.mark.parametrize(("traceparent", "is_kept"), [(TRACEPARENT, True), ("invalid", False)])
+async def test_trace_context_is_forwarded_only_if_valid(harness: Harness, traceparent: str, is_kept: bool) -> None:
+    shop = await start_subscriber(harness, subscription())
+
+    await shop.publish(EVENT, headers={"traceparent": traceparent, "tracestate": "a=b"})
+
+    (request,) = await received(harness, 1, shop)
+    assert (request.headers["traceparent"] == traceparent, "tracestate" in request.headers) == (is_kept, is_kept)
+    assert request.body == b""
+
+
+@all_brokers
+async def test_event_without_subscribers_is_accepted_and_counted(harness: Harness) -> None:
+    payments = await harness.start_client("payments")
+
+    response = await payments.publish("payments.refunded@7")
+
+    assert (response.status, response.headers["Meshq-Subscribers"]) == (202, "0")
+    assert response.json()["topic"] == "payments.refunded.v7"
+    assert await payments.metric("meshq_events_unrouted_total") == 1
+
+
+@all_brokers_in_gate
+async def test_each_subscription_gets_the_event_and_retries_it_separately(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription(), subscription("again"))
+    mail = await start_subscriber(harness, subscription(), service="mail")
+    mail.app.handler = fail_first_attempt
+
+    await shop.publish(EVENT, headers={"Idempotency-Key": "k-1"})
+
+    assert [request.attempt for request in await received(harness, 2, mail)] == [1, 2]
+    assert sorted(request.target for request in await received(harness, 2, shop)) == ["/again", "/settled"]
+
+
+@all_brokers
+async def test_subscriptions_select_events_by_major_version_and_pattern(harness: Harness) -> None:
+    shop = await start_subscriber(
+        harness,
+        subscription("two", event=f"{EVENT}@2"),
+        subscription("one-label", event=None, events="payments.*"),
+        subscription("any-labels", event=None, events="payments.**"),
+    )
+
+    for event in (EVENT, "payments.card.settled", "payments", "refunds.settled", f"{EVENT}@2"):
+        assert (await shop.publish(event)).status == 202
+
+    assert sorted((request.target, request.headers["Meshq-Topic"]) for request in await received(harness, 5, shop)) == [
+        ("/any-labels", "payments.card.settled.v1"),
+        ("/any-labels", "payments.settled.v1"),
+        ("/any-labels", "payments.v1"),
+        ("/one-label", "payments.settled.v1"),
+        ("/two", "payments.settled.v2"),
+    ]
+    assert await shop.metric("meshq_events_unrouted_total") == 1
+
+
+@all_brokers
+async def test_filter_delivers_only_events_that_match_every_header(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription(filter={"CE-Type": "paid in full", "X-Shop": "berlin"}))
+
+    await publish_numbers(shop, [0], {"ce-type": "paid", "X-Shop": "berlin"})
+    await publish_numbers(shop, [1], {"ce-type": "paid%20in%20full", "X-Shop": "paris"})
+    await publish_numbers(shop, [2], {"ce-type": "paid%20in%20full", "X-Shop": "berlin"})
+
+    assert await received_numbers(harness, 1, shop) == [2]
+    await wait_for_depth(harness, QUEUE)
+    assert await shop.metric("meshq_events_filtered_total") == 2
+
+
+@all_brokers
+async def test_rejected_event_is_dead_lettered_with_its_subscription_queue(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    shop.app.respond_with(422, b"no such order")
+
+    await shop.publish(EVENT)
+
+    (letter,) = await dead_letters(harness, "shop.v1")
+    assert (letter["reason"], letter["status"], letter["excerpt"]) == ("rejected", 422, "no such order")
+    assert letter["queue"] == QUEUE
+
+
+@all_brokers
+async def test_delayed_event_reaches_subscriptions_of_every_mode_when_due(harness: Harness) -> None:
+    modes = ("shared", "broadcast", "ordered")
+    shop = await start_subscriber(harness, *(subscription(mode, mode) for mode in modes))
+    began = harness.now
+
+    await publish_numbers(shop, [2], {"Meshq-Delay": "2s", "Meshq-Key": "a"})
+    await publish_numbers(shop, [1], {"Meshq-Delay": "1s"})
+    await publish_numbers(shop, [0])
+
+    requests = await received(harness, 9, shop)
+    for mode in modes:
+        assert [int(request.body) for request in requests if request.target == f"/{mode}"] == [0, 1, 2]
+    if harness.virtual:
+        assert all(request.received_at - began == pytest.approx(int(request.body), abs=0.1) for request in requests)
+
+
+async def test_high_priority_event_overtakes_queued_events(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    await pause(shop)
+    for number, priority in enumerate(["low", "normal", "high"]):
+        await publish_numbers(shop, [number], {"Meshq-Priority": priority})
+
+    await resume(shop)
+
+    await received(harness, 3, shop)
+    assert numbers_of(shop) == [2, 1, 0]
+
+
+async def test_invalid_publish_request_is_rejected_and_publishes_nothing(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    invalid_headers = {
+        "Meshq-Delay": "soon",
+        "Meshq-Key": "",
+        "Meshq-Priority": "urgent",
+        "Meshq-Deadline": "tomorrow",
+        "Meshq-Callback": "/done",
+        "ce-specversion": "0.3",
+        "ce-time": "now",
+        "Content-Type": "application/cloudevents+xml",
+    }
+
+    for name, value in invalid_headers.items():
+        response = await shop.publish(EVENT, body=b"{}", headers={name: value})
+        assert (response.status, response.error) == (400, "bad-header"), name
+    for event in ("Payments", "payments@x", "", "payments/settled"):
+        response = await shop.publish(event)
+        assert (response.status, response.error) == (400, "bad-address"), event
+    late = await shop.publish(EVENT, headers={"Meshq-Deadline": str(harness.now_ms)})
+    assert (late.status, late.error, late.json()["retryable"]) == (504, "deadline", False)
+    assert (await shop.request(f"GET /v1/publish/{EVENT}")).status == 405
+
+    await asyncio.sleep(1)
+    assert shop.app.requests == []
+
+
+async def test_event_is_dead_lettered_if_its_deadline_passes_in_the_queue(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    await pause(shop)
+    await shop.publish(EVENT, headers={"Meshq-Deadline": str(harness.now_ms + 1000)})
+    await asyncio.sleep(2)
+
+    await resume(shop)
+
+    assert [letter["reason"] for letter in await dead_letters(harness, "shop.v1")] == ["deadline"]
+    assert shop.app.requests == []
+
+
+@pytest.mark.parametrize(("mode", "service"), [("shared", "mail"), ("broadcast", "shop")])
+async def test_idempotency_key_is_deduplicated_per_receiver(harness: Harness, mode: str, service: str) -> None:
+    first = await start_subscriber(harness, subscription(mode=mode))
+    second = await start_subscriber(harness, subscription(mode=mode), service=service)
+
+    await publish_numbers(first, [1, 1, 1], {"Idempotency-Key": "order-17"})
+    await asyncio.sleep(5)
+
+    assert numbers_of(first) == numbers_of(second) == [1]
+    assert await first.metric("meshq_repeated_keys_total") == 2
+
+
+async def test_structured_event_is_delivered_in_binary_mode(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    event = {"specversion": "1.0", "id": "1", "source": "/s", "type": "t", "data_base64": "AAEC", "partitionkey": "k"}
+
+    await shop.publish(EVENT, json=event, headers={"Content-Type": "application/cloudevents+json", "ce-id": "outer"})
+
+    (request,) = await received(harness, 1, shop)
+    assert (request.body, request.headers["ce-id"], request.headers["Meshq-Key"]) == (b"\0\1\2", "1", "k")
+    assert "Content-Type" not in request.headers
+
+
+# --- batches ----------------------------------------------------------------------------------------------------------
+
+
+@all_brokers
+async def test_batch_is_delivered_as_separate_events(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    events = [{"type": "com.example.paid", "data": number, "partitionkey": "k"} for number in range(20)]
+
+    response = await publish_batch(shop, events, {"X-Shop": "berlin", "Meshq-Key": "outer"})
+
+    assert (response.status, response.json()["topic"]) == (202, "payments.settled.v1")
+    requests = sorted(await received(harness, 20, shop), key=AppRequest.json)
+    assert response.json()["events"] == [{"id": request.id, "status": "accepted"} for request in requests]
+    expected = {"X-Shop": "berlin", "Content-Type": "application/json", "ce-type": "com.example.paid", "Meshq-Key": "k"}
+    assert {name: requests[0].headers.get(name) for name in expected} == expected
+
+
+async def test_batch_response_reports_the_outcome_of_each_event(harness: Harness) -> None:
+    payments = await harness.start_client("payments")
+
+    response = await publish_batch(payments, [{"data": 1}, {"time": "now"}, 5, {}])
+
+    assert response.status == 202
+    assert [(event["status"], event.get("code"), event.get("subscribers")) for event in response.json()["events"]] == [
+        ("accepted", None, 0),
+        ("refused", "bad-request", None),
+        ("refused", "bad-request", None),
+        ("accepted", None, 0),
+    ]
+    assert "'now'" in response.json()["events"][1]["detail"]
+    assert await payments.metric("meshq_events_unrouted_total") == 2
+    empty = await publish_batch(payments, [])
+    assert (empty.status, empty.json()["events"]) == (202, [])
+
+
+async def test_batch_without_an_accepted_event_is_an_error(harness: Harness) -> None:
+    payments = await harness.start_client("payments")
+
+    response = await publish_batch(payments, [{"id": ""}, 5, {"\ud800": {}}])
+
+    assert (response.status, response.headers["Content-Type"]) == (400, "application/problem+json")
+    assert (response.json()["code"], len(response.json()["events"])) == ("bad-request", 3)
+    assert (await publish_batch(payments, [{}] * 1001)).error == "too-large"
+    assert (await publish_batch(payments, [{}], {"Content-Encoding": "gzip"})).error == "bad-header"
+    assert (await publish_batch(payments, [{}], {"X-Large": "x" * 8192})).error == "bad-header"
+    assert (await publish_batch(payments, [{}], {"X-Large": "x" * 8000})).status == 202
+
+
+async def test_resent_batch_with_an_idempotency_key_is_deduplicated_per_event(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+
+    for _ in range(2):
+        await publish_batch(shop, [{"data": number} for number in range(3)], {"Idempotency-Key": "b-1"})
+    await asyncio.sleep(5)
+
+    assert sorted(numbers_of(shop)) == [0, 1, 2]
+    assert await shop.metric("meshq_repeated_keys_total") == 3
+
+
+async def test_ordered_batch_keeps_its_order_if_the_broker_rejects_one_publish(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription(mode="ordered"))
+    harness.faults.fail_publishes(Published.REFUSED, shop, times=1)
+
+    await publish_batch(shop, [{"data": number} for number in range(5)], {"Meshq-Key": "customer-7"})
+
+    await received(harness, 5, shop)
+    assert numbers_of(shop) == [0, 1, 2, 3, 4]
+
+
+async def test_publish_is_unavailable_if_the_broker_does_not_confirm(harness: Harness) -> None:
+    payments = await harness.start_client("payments")
+    harness.faults.outage("broker", payments)
+
+    response = await payments.publish(EVENT)
+
+    assert (response.status, response.error) == (503, "unavailable")
+    assert (await publish_batch(payments, [{}, 5])).status == 503, "the status is that of the first rejected event"
+
+
+# --- subscription modes -----------------------------------------------------------------------------------------------
+
+
+@all_brokers
+async def test_shared_subscription_delivers_each_event_to_one_instance(harness: Harness) -> None:
+    pods = [await start_subscriber(harness, subscription()) for _ in range(2)]
+    await wait_for_consumers(harness, QUEUE, 2)
+
+    await publish_numbers(pods[0], range(10))
+
+    assert await received_numbers(harness, 10, *pods) == list(range(10))
+    assert all(pod.app.requests for pod in pods)
+
+
+@all_brokers
+async def test_shared_subscription_queues_events_while_no_instance_runs(harness: Harness) -> None:
+    await (await start_subscriber(harness, subscription())).kill()
+    await publish_numbers(await harness.start_client("payments"), range(3))
+
+    shop = await start_subscriber(harness, subscription())
+
+    assert await received_numbers(harness, 3, shop) == [0, 1, 2]
+
+
+@all_brokers_in_gate
+async def test_broadcast_reaches_every_instance_and_is_retried_only_where_it_failed(harness: Harness) -> None:
+    failing, healthy = [await start_subscriber(harness, subscription(mode="broadcast")) for _ in range(2)]
+    failing.app.handler = fail_first_attempt
+
+    await failing.publish(EVENT)
+
+    assert [request.attempt for request in await received(harness, 2, failing)] == [1, 2]
+    assert [request.attempt for request in await received(harness, 1, healthy)] == [1]
+
+
+@all_brokers
+async def test_ordered_subscription_keeps_the_order_of_each_key_through_retries(harness: Harness) -> None:
+    pods = [await start_subscriber(harness, subscription(mode="ordered")) for _ in range(2)]
+    failing = (3, 7)
+    for pod in pods:
+        pod.app.handler = lambda request: (fail_first_attempt if request.json() in failing else AppRequest.respond)(
+            request
         )
-        assert response.status == 202
-        told = json.loads(response.body)
-        assert told == {"id": told["id"], "status": "accepted", "topic": "payments.settled.v1"}
-        assert header(response.headers, b"meshq-message-id") == told["id"].encode()
-        assert header(response.headers, b"meshq-subscribers") is None
-        (posted,) = await mesh.posted.count(1)
-        assert (posted.path, posted.body) == ("/on/settled", b"paid!")
-        expected = {
-            "host": "localhost",
-            "content-type": "text/plain",
-            "x-shop": "berlin",
-            "ce-specversion": "1.0",
-            "ce-id": "A-1",
-            "ce-source": "/payments",
-            "ce-type": "payments.settled",
-            "ce-subject": "a%20b",
-            "meshq-topic": "payments.settled.v1",
-            "meshq-message-id": told["id"],
-            "meshq-attempt": "1",
-        }
-        assert posted.headers.items() >= expected.items()
-        assert "idempotency-key" not in posted.headers, "the publisher gave none"
-        assert posted.headers["ce-time"].endswith("Z")
-        assert posted.headers["traceparent"].startswith("00-")
 
+    for number in range(20):
+        await publish_numbers(pods[0], [number], {"Meshq-Key": f"key-{number % 5}"})
 
-async def test_an_event_without_a_body_arrives_without_one(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        member = await mesh.member("shop", "shop-a", subscription())
-        await member.publish(SETTLED, None)
-        (posted,) = await mesh.posted.count(1)
-        assert posted.body is None
+    requests = await received(harness, 22, *pods)
+    for key in range(5):
+        expected = [number for number in range(key, 20, 5) for _ in range(2 if number in failing else 1)]
+        assert [request.json() for request in requests if request.headers["Meshq-Key"] == f"key-{key}"] == expected
 
 
-async def test_an_event_that_nobody_subscribes_to_is_accepted_and_counted(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        payments = await mesh.member("payments", "payments-a")
-        response = await payments.publish("payments.refunded@7")
-        assert response.status == 202
-        assert json.loads(response.body)["topic"] == "payments.refunded.v7"
-        assert header(response.headers, b"meshq-subscribers") == b"0"
-        assert payments.metrics.events["event_unrouted"] == 1
+@all_brokers
+async def test_exclusive_subscription_fails_over_when_its_instance_dies(harness: Harness) -> None:
+    active = await start_subscriber(harness, subscription(mode="exclusive"))
+    await wait_for_consumers(harness, QUEUE)
+    standby = await start_subscriber(harness, subscription(mode="exclusive"))
+    await publish_numbers(standby, range(10))
+    await received(harness, 10, active)
+    assert standby.app.requests == []
 
+    await active.kill()
+    await publish_numbers(standby, range(10, 15))
 
-async def test_each_subscribing_service_gets_its_own(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        await mesh.member("shop", "shop-a", subscription(), subscription("again", path="/again"))
-        await mesh.member("mail", "mail-a", subscription(path="/mail"))
-        payments = await mesh.member("payments", "payments-a")
-        await payments.publish(SETTLED, idempotency_key="k-1")
-        posted = await mesh.posted.count(3)
-        assert {(each.instance, each.path) for each in posted} == {
-            ("shop-a", "/on/settled"),
-            ("shop-a", "/again"),
-            ("mail-a", "/mail"),
-        }
-
-
-async def test_an_event_goes_to_the_subscribers_of_its_major(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        await mesh.member("shop", "shop-a", subscription("one", path="/1"), subscription("two", f"{SETTLED}@2", "/2"))
-        payments = await mesh.member("payments", "payments-a")
-        await payments.publish(f"{SETTLED}@2")
-        await payments.publish(SETTLED)
-        posted = await mesh.posted.count(2)
-        assert {each.path: each.headers["meshq-topic"] for each in posted} == {
-            "/1": "payments.settled.v1",
-            "/2": "payments.settled.v2",
-        }
-
-
-async def test_a_pattern_takes_what_it_says(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        await mesh.member(
-            "shop", "shop-a", subscription("any", "payments.*", "/any"), subscription("all", "payments.**", "/all")
-        )
-        payments = await mesh.member("payments", "payments-a")
-        for event in ("payments.settled", "payments.card.settled", "payments", "refunds.settled", "payments.settled@2"):
-            assert (await payments.publish(event)).status == 202
-        assert payments.metrics.events["event_unrouted"] == 2
-        posted = await mesh.posted.count(4)
-        assert Counter((each.path, each.headers["ce-type"]) for each in posted) == {
-            ("/any", "payments.settled"): 1,
-            ("/all", "payments.settled"): 1,
-            ("/all", "payments.card.settled"): 1,
-            ("/all", "payments"): 1,
-        }
-
-
-async def test_a_filter_narrows_a_subscription(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription(filter={"CE-Type": "paid in full", "X-Shop": "berlin"}))
-        for number, (kind, town) in enumerate(
-            [("paid", "berlin"), ("paid%20in%20full", "paris"), ("paid%20in%20full", "berlin")]
-        ):
-            await shop.publish(SETTLED, b"%d" % number, ce_type=kind, x_shop=town)
-        assert numbers(await mesh.posted.count(1)) == [2]
-        await eventually(lambda: _counted(shop, "event_filtered", 2))
-        await eventually(lambda: _empty(shop, subscription_queue("shop.v1", "settled")))
-
-
-async def _counted(member: Member, event: str, count: int) -> bool:
-    return member.metrics.events[event] == count
-
-
-async def _empty(member: Member, *queues: str) -> bool:
-    found = await member.broker.stats(queues)
-    return len(found) == len(queues) and all(not figures.ready for figures in found)
-
-
-# --- when the app fails ---------------------------------------------------------------------------------------------------
-
-
-async def test_a_failed_event_is_tried_again_and_only_by_who_failed(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        await mesh.member("mail", "mail-a", subscription(path="/mail"))
-        shop.app.answer = lambda posted: (
-            OK if posted.headers["meshq-attempt"] == "2" else HttpResponse(503, [], b"later")
-        )
-        await shop.publish(SETTLED)
-        posted = await mesh.posted.count(3)
-        attempts = sorted((each.path, each.headers["meshq-attempt"]) for each in posted)
-        assert attempts == [("/mail", "1"), ("/on/settled", "1"), ("/on/settled", "2")]
-
-
-async def test_an_event_that_is_wrong_is_dead_with_its_reason(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        shop.app.answer = lambda _: HttpResponse(422, [], b"no such order")
-        await shop.publish(SETTLED, b"the event")
-        buried = Recorder[Delivery]()
-        shop.broker.subscribe(dead_queue("shop.v1"), 10, buried)
-        (delivery,) = await buried.count(1)
-        (letter,) = decode(delivery.body)
-        assert isinstance(letter, DeadLetter)
-        assert (letter.reason, letter.status, letter.excerpt) == (dead.REJECTED, 422, b"no such order")
-        assert letter.queue == subscription_queue("shop.v1", "settled")
-        delivery.ack()
-
-
-async def test_an_app_that_is_not_there_burns_no_attempt(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        refused = [Failed(Failure.REFUSED, "the test says so")]
-        shop.app.answer = lambda _: refused.pop() if refused else OK
-        await shop.publish(SETTLED)
-        posted = await mesh.posted.count(2)
-        assert [each.headers["meshq-attempt"] for each in posted] == ["1", "1"]
-
-
-# --- what a publisher can ask for -----------------------------------------------------------------------------------------
-
-
-async def test_a_delayed_event_reaches_all_its_subscribers_when_it_is_due(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription(), subscription("each", path="/each", mode="broadcast"))
-        await mesh.member("mail", "mail-a", subscription("sorted", "payments.*", "/mail", mode="ordered"))
-        assert (await shop.publish(SETTLED, b"1", meshq_delay="2s", meshq_key="a")).status == 202
-        assert (await shop.publish(SETTLED, b"2", meshq_delay="1s")).status == 202
-        assert (await shop.publish(SETTLED, b"3")).status == 202
-        posted = await mesh.posted.count(9)
-        by_path = defaultdict(list)
-        for each in posted:
-            by_path[each.path].append(int(each.body or b""))
-        assert by_path == {"/on/settled": [3, 2, 1], "/each": [3, 2, 1], "/mail": [3, 2, 1]}
-
-
-async def test_fields_that_make_no_sense_are_refused(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        member = await mesh.member("shop", "shop-a", subscription())
-        refusals = {
-            "meshq-delay": "soon",
-            "meshq-key": "",
-            "meshq-priority": "urgent",
-            "meshq-deadline": "tomorrow",
-            "meshq-callback": "/done",
-            "ce-specversion": "0.3",
-            "ce-time": "now",
-            "content-type": "application/cloudevents+xml",
-        }
-        for name, value in refusals.items():
-            response = await member.post(SETTLED, b"{}", [(name.encode(), value.encode())])
-            code = header(response.headers, b"meshq-error")
-            assert (response.status, code) == (400, b"bad-header"), name
-        late = await member.publish(SETTLED, meshq_deadline="1000")
-        assert (late.status, header(late.headers, b"meshq-error")) == (504, b"deadline")
-        for event in ("Payments", "payments@x", "", "payments/settled"):
-            response = await member.publish(event)
-            assert (response.status, header(response.headers, b"meshq-error")) == (400, b"bad-address"), event
-        assert (await member.post(SETTLED, None, [], b"GET")).status == 405
-        await member.publish(SETTLED, b"7")
-        assert numbers(await mesh.posted.count(1)) == [7], "nothing else was published"
-
-
-async def test_an_event_whose_deadline_passes_in_the_queue_is_dead(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        shop.work.queues.pause()
-        soon = shop.clock.mesh_ms() + 50
-        await shop.publish(SETTLED, meshq_deadline=str(soon))
-        await eventually(lambda: _passed(shop, soon))
-        shop.work.queues.resume()
-        buried = Recorder[Delivery]()
-        shop.broker.subscribe(dead_queue("shop.v1"), 10, buried)
-        (delivery,) = await buried.count(1)
-        (letter,) = decode(delivery.body)
-        assert isinstance(letter, DeadLetter)
-        assert letter.reason == dead.DEADLINE
-        delivery.ack()
-        assert mesh.posted.seen == []
-
-
-async def _passed(member: Member, mesh_ms: int) -> bool:
-    return member.clock.mesh_ms() > mesh_ms
-
-
-async def test_an_idempotency_key_is_handled_once_by_each_subscription(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        await mesh.member("mail", "mail-a", subscription(path="/mail"))
-        for _ in range(3):
-            await shop.publish(SETTLED, b"1", idempotency_key="order-17")
-        await shop.publish(SETTLED, b"2")
-        posted = await mesh.posted.until(lambda seen: numbers(seen).count(2) == 2)
-        await eventually(lambda: _counted(shop, "key_repeated", 2))
-        assert Counter((each.path, each.body) for each in posted) == {
-            ("/on/settled", b"1"): 1,
-            ("/mail", b"1"): 1,
-            ("/on/settled", b"2"): 1,
-            ("/mail", b"2"): 1,
-        }
-
-
-# --- batches --------------------------------------------------------------------------------------------------------------
-
-
-async def test_a_batch_is_published_event_by_event(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        events = [
-            {
-                "specversion": "1.0",
-                "id": f"e{n}",
-                "source": "/tills",
-                "type": "com.example.paid",
-                "data": {"n": n},
-                "partitionkey": "k",
-            }
-            for n in range(100)
-        ]
-        response = await shop.publish_batch(SETTLED, events, x_shop="berlin", meshq_priority="high")
-        assert response.status == 202
-        told = json.loads(response.body)
-        assert told["topic"] == "payments.settled.v1"
-        assert [each["status"] for each in told["events"]] == ["accepted"] * 100
-        posted = await mesh.posted.count(100)
-        assert {json.loads(each.body or b"")["n"] for each in posted} == set(range(100))
-        assert {each["id"] for each in told["events"]} == {each.headers["meshq-message-id"] for each in posted}
-        one = posted[0].headers
-        expected = {
-            "x-shop": "berlin",
-            "content-type": "application/json",
-            "ce-type": "com.example.paid",
-            "meshq-key": "k",
-        }
-        assert one.items() >= expected.items()
-
-
-async def test_the_answer_to_a_batch_tells_each_fate(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        response = await shop.publish_batch(SETTLED, [{"data": 1}, {"time": "now"}, 5])
-        assert response.status == 202
-        fates = json.loads(response.body)["events"]
-        assert [(fate["status"], fate.get("code")) for fate in fates] == [
-            ("accepted", None),
-            ("refused", "bad-request"),
-            ("refused", "bad-request"),
-        ]
-        assert "ce-time: 'now' is not a time" in fates[1]["detail"]
-        nobody = await shop.publish_batch("payments.refunded", [{}, {}])
-        assert [fate["subscribers"] for fate in json.loads(nobody.body)["events"]] == [0, 0]
-        assert shop.metrics.events["event_unrouted"] == 2
-        assert json.loads((await shop.publish_batch(SETTLED, [])).body)["events"] == []
-
-
-async def test_a_batch_of_which_nothing_is_accepted_has_the_status_of_the_first_refusal(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        response = await shop.publish_batch(SETTLED, [{"id": ""}, 5])
-        assert (response.status, header(response.headers, b"content-type")) == (400, b"application/problem+json")
-        problem = json.loads(response.body)
-        assert (problem["code"], len(problem["events"])) == ("bad-request", 2)
-        too_many = await shop.publish_batch(SETTLED, [{}] * 1001)
-        assert (too_many.status, header(too_many.headers, b"meshq-error")) == (413, b"too-large")
-        for fields in ({"content_encoding": "gzip"}, {"x_much": "x" * 9000}):
-            refused = await shop.publish_batch(SETTLED, [{}], **fields)
-            assert (refused.status, header(refused.headers, b"meshq-error")) == (400, b"bad-header")
-        strange = await shop.publish_batch(SETTLED, [{"\ud800": {}}])
-        assert strange.status == 400
-
-
-async def test_a_batch_with_an_idempotency_key_can_be_sent_again(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        for _ in range(2):
-            await shop.publish_batch(SETTLED, [{"data": n} for n in range(3)], idempotency_key="b-1")
-        await eventually(lambda: _counted(shop, "key_repeated", 3))
-        assert sorted(numbers(mesh.posted.seen)) == [0, 1, 2]
-
-
-async def test_a_batch_with_a_key_keeps_its_order_when_one_is_refused_for_a_moment(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription("sorted", mode="ordered"))
-        publish, refused = shop.broker.publish, list[Publication]()
-
-        def refuse_the_first(publication: Publication, done: Callable[[Published], None]) -> None:
-            if refused:
-                publish(publication, done)
-            else:
-                refused.append(publication)
-                asyncio.get_running_loop().call_soon(done, Published.REFUSED)
-
-        shop.broker.publish = refuse_the_first  # type: ignore[method-assign]
-        await shop.publish_batch(SETTLED, [{"data": n} for n in range(5)], meshq_key="customer-7")
-        assert numbers(await mesh.posted.count(5)) == [0, 1, 2, 3, 4]
-
-
-async def test_one_event_in_the_structured_mode(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        body = json.dumps(
-            {"specversion": "1.0", "id": "1", "source": "/s", "type": "t", "data_base64": "AAEC"}
-        ).encode()
-        response = await shop.publish(
-            SETTLED, body, content_type="application/cloudevents+json", ce_id="of the transport"
-        )
-        assert response.status == 202
-        (posted,) = await mesh.posted.count(1)
-        assert (posted.body, posted.headers["ce-id"], "content-type" in posted.headers) == (b"\0\1\2", "1", False)
-
-
-# --- who gets it ----------------------------------------------------------------------------------------------------------
-
-
-async def test_shared_goes_to_one_instance_each(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        first = await mesh.member("shop", "shop-a", subscription())
-        await mesh.member("shop", "shop-b", subscription())
-        await publish_numbers(first, 40)
-        posted = await mesh.posted.count(40)
-        await eventually(lambda: _empty(first, subscription_queue("shop.v1", "settled")))
-        assert sorted(numbers(posted)) == list(range(40))
-        assert {each.instance for each in posted} == {"shop-a", "shop-b"}
-
-
-async def test_what_comes_while_nobody_is_there_waits(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        await (await mesh.member("shop", "shop-a", subscription())).die()
-        payments = await mesh.member("payments", "payments-a")
-        await publish_numbers(payments, 3)
-        await mesh.member("shop", "shop-b", subscription())
-        assert sorted(numbers(await mesh.posted.count(3))) == [0, 1, 2]
-
-
-async def test_broadcast_goes_to_every_instance_that_is_connected(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        each = subscription("each", mode="broadcast")
-        first = await mesh.member("shop", "shop-a", each)
-        gone = await mesh.member("shop", "shop-b", each)
-        await publish_numbers(first, 2)
-        posted = await mesh.posted.count(4)
-        assert Counter(p.instance for p in posted) == {"shop-a": 2, "shop-b": 2}
-        await gone.die()
-        await publish_numbers(first, 1, start=2)
-        posted = await mesh.posted.count(5)
-        assert [(p.instance, p.body) for p in posted[4:]] == [("shop-a", b"2")]
-
-
-async def test_broadcast_hands_an_event_with_a_key_once_to_every_instance(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        each = subscription("each", mode="broadcast")
-        first, _ = [await mesh.member("shop", f"shop-{n}", each) for n in "ab"]
-        for _ in range(2):
-            await first.publish(SETTLED, b"1", idempotency_key="k")
-        await publish_numbers(first, 1, start=2)
-        posted = await mesh.posted.count(4)
-        assert sorted((p.instance, p.body) for p in posted) == [
-            ("shop-a", b"1"),
-            ("shop-a", b"2"),
-            ("shop-b", b"1"),
-            ("shop-b", b"2"),
-        ]
-
-
-async def test_a_failed_broadcast_comes_again_to_the_one_that_failed(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        each = subscription("each", mode="broadcast")
-        failing = await mesh.member("shop", "shop-a", each)
-        await mesh.member("shop", "shop-b", each)
-        failing.app.answer = lambda posted: OK if posted.headers["meshq-attempt"] == "2" else HttpResponse(500, [], b"")
-        await failing.publish(SETTLED)
-        posted = await mesh.posted.count(3)
-        assert sorted((p.instance, p.headers["meshq-attempt"]) for p in posted) == [
-            ("shop-a", "1"),
-            ("shop-a", "2"),
-            ("shop-b", "1"),
-        ]
-
-
-async def test_ordered_keeps_the_order_of_each_key_over_instances_and_failures(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        ordered = subscription("sorted", mode="ordered")
-        first, second = [await mesh.member("shop", f"shop-{n}", ordered) for n in "ab"]
-        failed: set[str] = set()
-
-        def once_wrong(posted: Posted) -> HttpResponse:
-            number = (posted.body or b"").decode()
-            if number in ("3", "17") and number not in failed:
-                failed.add(number)
-                return HttpResponse(503, [(b"Retry-After", b"0")], b"")
-            return OK
-
-        first.app.answer = second.app.answer = once_wrong
-        for number in range(40):
-            await first.publish(SETTLED, b"%d" % number, meshq_key=f"key-{number % 5}")
-        posted = await mesh.posted.count(42)
-        by_key = defaultdict(list)
-        for each in posted:
-            by_key[each.headers["meshq-key"]].append(int(each.body or b""))
-        for key, seen in by_key.items():
-            wanted = [n for n in range(40) if f"key-{n % 5}" == key for _ in range(2 if str(n) in failed else 1)]
-            assert seen == wanted, key
-
-
-async def test_exclusive_has_one_instance_until_it_dies(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        only = subscription("only", mode="exclusive")
-        first = await mesh.member("shop", "shop-a", only)
-        await publish_numbers(first, 1)
-        await mesh.posted.count(1)
-        second = await mesh.member("shop", "shop-b", only)
-        await publish_numbers(second, 20, start=1)
-        posted = await mesh.posted.count(21)
-        assert {each.instance for each in posted} == {"shop-a"}
-        await first.die()
-        await publish_numbers(second, 5, start=21)
-        posted = await mesh.posted.until(lambda seen: set(numbers(seen)) == set(range(26)))
-        assert {each.instance for each in posted if int(each.body or b"") >= 21} == {"shop-b"}
+    await harness.until(lambda: set(numbers_of(standby)) >= set(range(10, 15)))

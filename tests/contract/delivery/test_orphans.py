@@ -1,198 +1,192 @@
-"""Subscriptions that no instance has any more, over every broker."""
+"""Orphaned subscriptions: those that no instance of the service has any more."""
 
-import json
-from dataclasses import replace
-from typing import Any
+import asyncio
+import logging
+from collections.abc import Sequence
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.core.http import header
-from meshq.core.known_subscriptions import UNWANTED_MS
-from meshq.core.subscriptions import Subscription
-from meshq.core.topology import subscription_queue
-from meshq.tasks import Tasks
-from meshq_sidecar.api.subscriptions import SubscriptionsApi
-from meshq_sidecar.subscriptions.leftovers import APP_AGAIN_MS, Leftovers
-from tests.contract.broker.backends import BrokerBackend, eventually, silent
-from tests.contract.delivery.event_rigs import Member, Mesh, subscription
-from tests.support.fakes.exchange import OneExchange
-from tests.support.registries import EmbeddedRegistryHub
+from meshq.ports import BrokerAway, QueueStats
+from tests.contract.delivery.brokers import all_brokers
+from tests.contract.delivery.helpers import (
+    EVENT,
+    has_queue,
+    numbers_of,
+    pause,
+    publish_numbers,
+    received,
+    resume,
+    start_subscriber,
+    subscription,
+    wait_for_consumers,
+)
+from tests.support.harness import Harness, Pod
 
-QUEUE = subscription_queue("shop.v1", "settled")
-RENAMED = subscription("paid")
-
-
-class Release:
-    """A service whose instances end, and start with other subscriptions, while the registry's clock is turned."""
-
-    def __init__(self, backend: BrokerBackend) -> None:
-        self.mesh = Mesh(backend)
-        self.clock = ManualClock()
-        self.registry = EmbeddedRegistryHub(self.clock)
-        self.ready = True
-
-    async def start(self, instance: str, *subscriptions: Subscription) -> tuple[Member, Leftovers]:
-        member = await self.mesh.member("shop", instance, *subscriptions)
-        registry, held = self.registry.connect(), member.subscriptions
-        leftovers = Leftovers(member.broker, registry, self.clock, held, lambda: self.ready)
-        await leftovers.look()
-        return member, leftovers
-
-    async def renamed(self) -> tuple[Member, Leftovers]:
-        """`settled` by one that has ended, then the same events as `paid`."""
-        old, _ = await self.start("shop-a", subscription())
-        new = await self.start("shop-b", RENAMED)
-        await old.die()
-        return new
-
-    def later(self, ms: int = UNWANTED_MS) -> None:
-        self.clock.advance(ms / 1000)
-
-    def known(self) -> list[str]:
-        return [known.subscription.name for known in self.registry.subscriptions("shop")]
+URL = "/v1/subscriptions/settled"
+QUEUE = "meshq.shop.v1.on.settled"
+ORPHANED = 41
+"""Seconds: a subscription is an orphan 30 s after its last report, and sidecars check every 10 s."""
 
 
-async def there(member: Member, queue: str = QUEUE) -> bool:
-    return bool(await member.broker.stats([queue]))
+async def rename_subscription(harness: Harness) -> Pod:
+    """Replace an instance that has the subscription `settled` with one that has `paid`, and return the new one."""
+    old = await start_subscriber(harness, subscription())
+    new = await start_subscriber(harness, subscription("paid"))
+    await old.kill()
+    await wait_for_consumers(harness, QUEUE, 0)
+    return new
 
 
-async def unused(member: Member) -> bool:
-    return [figures.consumers for figures in await member.broker.stats([QUEUE])] == [0]
+async def registered(harness: Harness) -> list[str]:
+    return sorted(known.subscription.name for known in await harness.registry.subscriptions("shop", []))
 
 
-async def test_an_empty_one_is_taken_off_by_an_instance_that_is_ready(backend: BrokerBackend) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        new, leftovers = await release.renamed()
-        await eventually(lambda: unused(new))
-        await leftovers.look()
-        assert await there(new), "another may come that has it"
-        release.later()
-        release.ready = False
-        await leftovers.look()
-        assert await there(new), "a version that does not work is rolled back"
-        release.ready = True
-        await leftovers.look()
-        assert not await there(new)
-        assert release.known() == ["paid"]
-        assert header((await new.publish("payments.settled")).headers, b"meshq-subscribers") is None
-        await release.mesh.posted.count(1)
+@all_brokers
+async def test_empty_orphan_is_removed_after_30_seconds(harness: Harness) -> None:
+    shop = await rename_subscription(harness)
+
+    if harness.virtual:
+        await asyncio.sleep(29)
+        assert await has_queue(harness, QUEUE)
+    await asyncio.sleep(ORPHANED - 29 if harness.virtual else ORPHANED + 5)
+
+    assert not await has_queue(harness, QUEUE)
+    assert await registered(harness) == ["paid"]
+    await publish_numbers(shop, [1])
+    assert [request.target for request in await received(harness, 1, shop)] == ["/paid"]
 
 
-async def test_one_stays_while_the_broker_does_not_say_what_is_in_it(
-    backend: BrokerBackend, monkeypatch: pytest.MonkeyPatch
+async def test_instance_that_is_not_ready_removes_no_orphan(harness: Harness) -> None:
+    shop = await rename_subscription(harness)
+
+    await pause(shop)
+    await asyncio.sleep(ORPHANED)
+    assert await has_queue(harness, QUEUE), "a release that never becomes ready may be rolled back"
+
+    await resume(shop)
+    await asyncio.sleep(11)
+    assert not await has_queue(harness, QUEUE)
+
+
+async def test_subscription_of_another_major_version_is_left_alone(harness: Harness) -> None:
+    await (await start_subscriber(harness, subscription())).kill()
+    await harness.start("shop", "2.0.0")
+
+    await asyncio.sleep(ORPHANED)
+
+    assert await has_queue(harness, QUEUE)
+    assert await registered(harness) == ["settled"]
+
+
+async def test_orphan_with_a_consumer_is_kept(harness: Harness) -> None:
+    await rename_subscription(harness)
+    (await harness.broker_client()).subscribe(QUEUE, 1, lambda delivery: None)
+
+    await asyncio.sleep(ORPHANED)
+
+    assert await has_queue(harness, QUEUE)
+    assert await registered(harness) == ["paid", "settled"]
+
+
+@pytest.mark.parametrize("operation", ["stats", "delete"])
+async def test_orphan_is_kept_until_the_broker_responds(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        new, leftovers = await release.renamed()
-        await eventually(lambda: unused(new))
-        release.later()
-        with monkeypatch.context() as slow:
-            slow.setattr(new.broker, "stats", silent)
-            await leftovers.look()
-        assert await there(new)
+    async def stats(queues: Sequence[str]) -> list[QueueStats]:
+        return [QueueStats(queue) for queue in queues]
+
+    async def delete(queue: str) -> None:
+        raise BrokerAway("no response")
+
+    shop = await rename_subscription(harness)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shop.broker, operation, {"stats": stats, "delete": delete}[operation])
+        await asyncio.sleep(ORPHANED)
+    assert await has_queue(harness, QUEUE)
+
+    await asyncio.sleep(ORPHANED)
+    assert not await has_queue(harness, QUEUE)
 
 
-async def test_one_with_events_in_it_is_said_and_stays(
-    backend: BrokerBackend, caplog: pytest.LogCaptureFixture
+async def test_orphan_with_events_is_kept_and_logged_once(harness: Harness) -> None:
+    shop = await rename_subscription(harness)
+    await publish_numbers(shop, [1])
+
+    await asyncio.sleep(ORPHANED + 20)
+
+    (error,) = [record.getMessage() for record in harness.logs if record.levelno == logging.ERROR]
+    assert "`meshq subscriptions remove shop settled`" in error
+    assert (await shop.api(f"DELETE {URL}")).status == 409
+    assert await harness.depth(QUEUE) == (1, 0)
+
+
+async def test_application_can_delete_an_empty_orphan(harness: Harness) -> None:
+    shop = await rename_subscription(harness)
+    await pause(shop)  # so that the sidecar does not remove it first
+    assert (await shop.api(f"DELETE {URL}")).status == 404, "another instance may still have it"
+    await asyncio.sleep(ORPHANED)
+
+    assert (await shop.api("DELETE /v1/subscriptions/unknown")).status == 404
+    assert (await shop.api(f"DELETE {URL}")).status == 204
+
+    assert not await has_queue(harness, QUEUE)
+    assert (await shop.api(f"DELETE {URL}")).status == 404
+
+
+async def test_orphan_created_through_the_api_is_kept_for_ten_minutes(harness: Harness) -> None:
+    old = await start_subscriber(harness)
+    await old.api(f"PUT {URL}", json=subscription())
+    await harness.settle()
+    await old.kill()
+    await start_subscriber(harness)
+
+    await asyncio.sleep(599)
+    assert await has_queue(harness, QUEUE)
+    await asyncio.sleep(12)
+    assert not await has_queue(harness, QUEUE)
+
+
+async def test_sdk_application_gets_the_events_of_its_renamed_subscription(harness: Harness) -> None:
+    old = await start_subscriber(harness)
+    await old.api(f"PUT {URL}", json=subscription(path="/.meshq/on/settled"))
+    await harness.settle()
+    await old.kill()
+    new = await start_subscriber(harness)
+    await publish_numbers(new, [1])
+    await asyncio.sleep(20)
+
+    await new.api("PUT /v1/subscriptions/paid", json=subscription("paid", path="/.meshq/on/paid"))
+    await asyncio.sleep(29)
+    assert new.app.requests == [], "the application may still create the old subscription"
+
+    await received(harness, 1, new)
+    await publish_numbers(new, [2])
+    await asyncio.sleep(21)
+    assert numbers_of(new) == [1, 2]
+    assert not await has_queue(harness, QUEUE)
+
+
+@pytest.mark.parametrize(("queued", "expected"), [(0, ["paid"]), (1, ["paid", "settled"])])
+async def test_deleted_subscription_stays_registered_only_if_it_has_events(
+    harness: Harness, queued: int, expected: list[str]
 ) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        new, leftovers = await release.renamed()
-        await new.publish("payments.settled")
-        release.later()
-        for _ in range(2):
-            await leftovers.look()
-        (said,) = [message for message in caplog.messages if "subscription settled" in message]
-        assert "`meshq subscriptions remove shop settled`" in said
-        refused = await delete(new, leftovers)
-        assert (refused["status"], "(1 so far)" in refused["detail"]) == (409, True)
-        assert await there(new)
+    shop = await start_subscriber(harness, subscription(), subscription("paid"))
+    await pause(shop)
+    await publish_numbers(shop, range(queued))
+
+    assert (await shop.api(f"DELETE {URL}")).status == 204
+
+    assert await registered(harness) == expected
 
 
-async def delete(member: Member, leftovers: Leftovers) -> dict[str, Any]:
-    exchange = OneExchange("DELETE", "/v1/subscriptions/settled")
-    api = SubscriptionsApi(member.subscriptions, leftovers, Tasks(), listens=True)
-    api.handle(exchange, exchange.carried, exchange.request.target)
-    answer = await exchange.answer()
-    return {"status": answer.status, **(json.loads(answer.body) if answer.body else {})}
+async def test_subscription_that_changed_its_event_loses_the_old_binding(harness: Harness) -> None:
+    old = await start_subscriber(harness, subscription())
+    new = await start_subscriber(harness, subscription(event="payments.refunded"))
+    await old.kill()
 
+    await asyncio.sleep(ORPHANED)
 
-async def test_an_app_takes_off_what_an_earlier_one_left(backend: BrokerBackend) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        new, leftovers = await release.renamed()
-        assert (await delete(new, leftovers))["status"] == 404, "an instance may have it"
-        await eventually(lambda: unused(new))
-        release.later()
-        assert (await delete(new, leftovers))["status"] == 204
-        assert not await there(new)
-        assert (await delete(new, leftovers))["status"] == 404
-
-
-async def test_what_an_app_made_waits_longer_for_it(backend: BrokerBackend) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        old, leftovers = await release.start("shop-a")
-        await old.subscriptions.put(subscription())
-        await leftovers.look()
-        await old.die()
-        new, leftovers = await release.start("shop-b")
-        await eventually(lambda: unused(new))
-        release.later()
-        await leftovers.look()
-        assert await there(new)
-        release.later(APP_AGAIN_MS)
-        await leftovers.look()
-        assert not await there(new)
-
-
-async def test_an_app_on_the_sdk_gets_what_its_earlier_release_left(backend: BrokerBackend) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        old, leftovers = await release.start("shop-a")
-        await old.subscriptions.put(replace(subscription(), path="/.meshq/on/settled"))
-        await leftovers.look()
-        await old.die()
-        new, leftovers = await release.start("shop-b")
-        await new.publish("payments.settled", b"1")
-        await new.subscriptions.put(replace(RENAMED, path="/.meshq/on/paid"))
-        leftovers.changed()
-        await eventually(lambda: unused(new))
-        await leftovers.look()
-        assert not release.mesh.posted.seen, "it may still make the other one"
-        release.later()
-        await leftovers.look()
-        assert [each.body for each in await release.mesh.posted.count(1)] == [b"1"]
-        await new.publish("payments.settled", b"2")
-        assert [each.body for each in await release.mesh.posted.count(2)] == [b"1", b"2"], (
-            "it comes by the new one alone"
-        )
-
-        async def taken_off() -> bool:
-            await leftovers.look()
-            return not await there(new)
-
-        await eventually(taken_off)
-
-
-async def test_what_an_app_deletes_is_forgotten_at_once(backend: BrokerBackend) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        shop, leftovers = await release.start("shop-a", subscription(), RENAMED)
-        assert (await delete(shop, leftovers))["status"] == 204
-        assert release.known() == ["paid"]
-
-
-async def test_one_with_the_same_name_gets_only_its_new_events(backend: BrokerBackend) -> None:
-    release = Release(backend)
-    async with release.mesh:
-        old, _ = await release.start("shop-a", subscription())
-        new, leftovers = await release.start("shop-b", subscription(event="payments.refunded"))
-        await old.die()
-        release.later()
-        await leftovers.look()
-        assert header((await new.publish("payments.settled")).headers, b"meshq-subscribers") == b"0"
-        await new.publish("payments.refunded", b"1")
-        assert [each.body for each in await release.mesh.posted.count(1)] == [b"1"]
+    assert (await new.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
+    await new.publish("payments.refunded", body=b"1")
+    assert [request.body for request in await received(harness, 1, new)] == [b"1"]

@@ -1,104 +1,139 @@
-"""What lies in the queues of a major that has ended goes to the current one, if it named no version."""
+"""Unversioned messages move from the queues of a major version that has ended to the current one."""
 
 import asyncio
-from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any
 
-from meshq.adapters.clock import SystemClock
+import pytest
+
 from meshq.core import topology
-from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
-from meshq.core.message import Request, decode, encode
-from meshq.core.names import parse_version
-from meshq.core.topology import call_destination, work_destination
+from meshq.core.message import Request, encode
 from meshq.ports import Publication, Published
-from meshq_sidecar.inbound.ended_majors import EndedMajors
-from meshq_sidecar.inbound.received import Identity
-from tests.contract.broker.backends import BrokerBackend, eventually, published
+from tests.contract.delivery.brokers import all_brokers
+from tests.contract.delivery.helpers import pause, received, resume, wait_for_depth
+from tests.support.harness import Harness, Pod
 
-OLD, NEW = "orders.v1", "orders.v2"
-KINDS = (work_destination, ""), (call_destination, ""), (work_destination, "k")
-VERSION = parse_version("2.0.0")
-PICTURE = Snapshot(
-    1,
-    {
-        "orders": ServiceRecord(
-            "orders",
-            {1: parse_version("1.0.0"), 2: VERSION},
-            (Instance("orders", "i-1", VERSION, (2,), State.READY),),
-        )
-    },
-)
+OLD_QUEUE = "meshq.orders.v1.work"
 
 
-def sent(ident: str, *, durable: bool, unversioned: bool, key: str = "") -> Publication:
-    """A message in an old queue."""
-    place = (work_destination if durable else call_destination)(OLD, key)
-    request = Request(
-        ident, "POST", b"/a", [], b"x", "shop", accepted_ms=1 if durable else None, unversioned=unversioned, key=key
+async def start_versions(harness: Harness) -> tuple[Pod, Pod, Pod]:
+    """Return a caller, the paused current version 1 of `orders`, and its version 2."""
+    checkout = await harness.start_client("checkout")
+    old = await harness.start("orders", MESHQ_ORDERED="1", MESHQ_WORKLOAD="old")
+    old.app.respond_with(200)
+    assert (await checkout.call("orders")).status == 200  # the first call makes version 1 current
+    new = await harness.start("orders", "2.0.0", MESHQ_ORDERED="1", MESHQ_WORKLOAD="new")
+    new.app.respond_with(201)
+    await pause(old)
+    await harness.sync()
+    return checkout, old, new
+
+
+@all_brokers
+async def test_unversioned_messages_move_when_the_old_version_shuts_down(harness: Harness) -> None:
+    checkout, old, new = await start_versions(harness)
+    await checkout.send("orders@1", "POST /versioned")
+    call_id = await checkout.send("orders", "POST /durable")
+    for number in range(9):
+        await checkout.send("orders", "POST /ordered", body=b"%d" % number, headers={"Meshq-Key": "k"})
+    call = checkout.call("orders", "POST /request-reply")
+    await wait_for_depth(harness, "meshq.orders.v1.call", 1)
+
+    await old.terminate()
+
+    assert (await call).status == 201
+    requests = await received(harness, 11, new)
+    assert sorted(request.target for request in requests) == ["/durable", *["/ordered"] * 9, "/request-reply"]
+    assert [int(request.body) for request in requests if request.body] == list(range(9))
+    await wait_for_depth(harness, OLD_QUEUE, 1)
+    if harness.virtual:
+        assert {request.headers["Meshq-Caller"] for request in requests} == {"checkout"}
+        assert (await checkout.result(call_id)).status == 201
+
+
+async def test_messages_stay_while_the_old_version_is_paused(harness: Harness) -> None:
+    checkout, _, new = await start_versions(harness)
+    await checkout.send("orders")
+
+    await asyncio.sleep(70)
+
+    assert (new.app.requests, await harness.depth(OLD_QUEUE)) == ([], (1, 0))
+
+
+async def test_messages_move_when_the_old_version_has_lost_its_instances(harness: Harness) -> None:
+    checkout, old, new = await start_versions(harness)
+    await resume(old)
+    await harness.sync()
+    await old.kill()
+    killed = harness.now
+
+    await checkout.send("orders")
+
+    (request,) = await received(harness, 1, new)
+    assert 10 <= request.received_at - killed <= 19, "the instance becomes suspect when its lease expires"
+
+
+async def test_messages_stay_if_the_route_policy_has_weights(harness: Harness) -> None:
+    checkout, old, new = await start_versions(harness)
+    await checkout.send("orders")
+    await harness.set_route("orders", weights={"1": 1, "2": 1})
+
+    await old.terminate()
+    await asyncio.sleep(70)
+
+    assert (new.app.requests, await harness.depth(OLD_QUEUE)) == ([], (1, 0))
+
+
+async def test_only_one_instance_of_the_current_version_moves_messages(harness: Harness) -> None:
+    checkout, old, first = await start_versions(harness)
+    second = await harness.start("orders", "2.0.0", MESHQ_WORKLOAD="new")
+    await checkout.send("orders")
+    harness.faults.fail_publishes(Published.REFUSED, first)
+
+    await old.terminate()
+    await asyncio.sleep(70)
+
+    assert second.broker.published == []
+    assert await harness.depth(OLD_QUEUE) == (1, 0), "the message stays until its copy is confirmed"
+
+
+async def test_message_that_arrives_later_moves_within_a_minute(harness: Harness) -> None:
+    _, old, new = await start_versions(harness)
+    await old.terminate()
+    await asyncio.sleep(5)
+    retry = Request(
+        "m1", "POST", b"/", [(b"Host", b"orders")], b"", "checkout", accepted_ms=harness.now_ms, unversioned=True
     )
-    return Publication(place.exchange, place.key, encode(request), ident, "call", topology.results_key("shop"))
+
+    for body in (b"undecodable", encode(retry)):
+        await harness.publish_raw(Publication(topology.CALLS, topology.work_key("orders.v1"), body, "m1", "call"), "x")
+    await asyncio.sleep(60)
+
+    (request,) = new.app.requests
+    assert "Meshq-Caller" not in request.headers, "moving a message does not authenticate its sender"
+    assert await harness.depth(OLD_QUEUE) == (1, 0)
 
 
-async def test_what_named_no_version_goes_to_the_current_major(backend: BrokerBackend) -> None:
-    broker = await backend.connect()
-    await broker.declare(topology.shared() + topology.service(OLD, ordered=True) + topology.service(NEW, ordered=True))
-    messages = [
-        sent("stays", durable=True, unversioned=False),
-        sent("goes", durable=True, unversioned=True),
-        sent("called", durable=False, unversioned=True),
-        *(sent(f"in-order-{number}", durable=True, unversioned=True, key="k") for number in range(9)),
-    ]
-    assert await published(broker, *messages) == [Published.CONFIRMED] * len(messages)
-    left = EndedMajors(broker, SystemClock(), Identity("orders", VERSION, "i-1"))
-    running = asyncio.create_task(left.run())
-    left.see(PICTURE)
-    queues = [place(topic, key).queue for topic in (OLD, NEW) for place, key in KINDS]
+@pytest.mark.parametrize(("method", "is_moved"), [("POST", False), ("GET", True)])
+async def test_redelivered_call_moves_only_if_it_is_idempotent(harness: Harness, method: str, is_moved: bool) -> None:
+    checkout, old, new = await start_versions(harness)
+    old.app.handler = None
+    await resume(old)
+    await harness.sync()
+    checkout.call("orders", f"{method} /", headers={"Meshq-Timeout": "50s"})
+    await old.app.next_request()
 
-    async def moved() -> bool:
-        return [figures.ready for figures in await broker.stats(queues)] == [1, 0, 0, 1, 1, 9]
+    await old.kill()
+    await asyncio.sleep(40)
 
-    await eventually(moved)
-    running.cancel()
-    in_order = [f"in-order-{number}" for number in range(9)]
-    for queue, idents in [
-        (queues[0], ["stays"]),
-        (queues[3], ["goes"]),
-        (queues[4], ["called"]),
-        (queues[5], in_order),
-    ]:
-        held = await broker.peek(queue, 10)
-        found = [record.id for delivery in held.deliveries for record in decode(delivery.body)]
-        await held.release()
-        assert found == idents
+    assert len(new.app.requests) == is_moved
 
 
-def test_what_was_sent_to_lost_instances_of_the_current_major_goes_to_who_stands_in() -> None:
-    majors = {1: parse_version("1.0.0"), 2: VERSION}
-    there = Instance("orders", "i-1", majors[1], (1,), State.READY)
-    for state, ended in ((State.READY, ()), (State.SUSPECT, (NEW,)), (State.DOWN, (NEW,)), (State.UNHEALTHY, ())):
-        service = ServiceRecord(
-            "orders", majors, (there, Instance("orders", "i-2", VERSION, (2,), state)), Current(1, 2)
-        )
-        left = EndedMajors(None, SystemClock(), Identity("orders", majors[1], "i-1"))  # type: ignore[arg-type]
-        left.see(Snapshot(1, {"orders": service}))
-        assert left._ended == ended, state
+async def test_confirm_may_arrive_after_the_sidecar_has_stopped(harness: Harness) -> None:
+    checkout, old, new = await start_versions(harness)
+    await checkout.send("orders")
 
+    with harness.faults.hold_confirms(new) as fault:
+        await old.terminate()
+        await harness.until(lambda: fault.hits)
+        await new.stop()
 
-def test_one_instance_of_the_current_major_looks() -> None:
-    for instance, ended in (("i-1", (OLD,)), ("i-2", ())):
-        left = EndedMajors(None, SystemClock(), Identity("orders", VERSION, instance))  # type: ignore[arg-type]
-        left.see(PICTURE)
-        assert left._ended == ended
-
-
-async def test_a_confirm_may_come_after_the_sidecar_stopped() -> None:
-    confirms: list[Callable[[Published], None]] = []
-    broker: Any = SimpleNamespace(publish=lambda publication, done: confirms.append(done))
-    delivery: Any = SimpleNamespace(reply_to="", priority=None)
-    left = EndedMajors(broker, SystemClock(), Identity("orders", VERSION, "i-1"))
-    moving = asyncio.create_task(left._publish(Request("m", "POST", b"/a", [], b"x", "shop"), NEW, delivery))
-    await asyncio.sleep(0)
-    moving.cancel()
-    confirms[0](Published.CONFIRMED)  # a broker's callback must not raise
-    await asyncio.wait([moving])
+    assert await harness.depth(OLD_QUEUE) == (1, 0)

@@ -1,227 +1,197 @@
-"""Store and forward over every broker: what the sidecar's disk took arrives, exactly the set, in order, whatever happens to the
-connection."""
+"""Store and forward: messages that the spool has accepted reach the broker in order, whatever the connection does."""
 
 import asyncio
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.backends.spool_rig import ORDERS, SHOP, WORK, Sidecar, all_came, first_of_each, inbox_of, work
 
-from meshq.core import dead, topology
-from meshq.core.message import DeadLetter, Request, decode, encode_request
-from meshq.core.topology import CALLS, EVENTS, Binding, Queue, Topology
-from meshq.ports import Broker, Delivery, Publication
+from meshq.core import topology
+from meshq.core.message import decode
+from meshq.ports import Delivery
 from meshq_sidecar.outbound import spooling
-from tests.contract.broker.backends import BrokerBackend, Recorder, eventually
-from tests.contract.broker.test_rabbitmq_only import Rabbit
-from tests.support.servers.rabbitmq import Cluster
+from tests.contract.broker.backends import Recorder
+from tests.contract.delivery.brokers import all_brokers, rabbitmq_only
+from tests.contract.delivery.external_client import ExternalClient
+from tests.contract.delivery.helpers import (
+    cut_connection,
+    dead_letters,
+    publish_numbers,
+    received_numbers,
+    start_subscriber,
+    subscription,
+    wait_for_depth,
+)
+from tests.support.harness import Harness, Pod
 
-EXCHANGES = Topology(exchanges=topology.shared().exchanges)
-DEAD_LETTERS = topology.dead_queue(SHOP)
+WORK = "meshq.orders.v1.work"
 
 
-@pytest.fixture(autouse=True)
-def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+async def start_spooling(harness: Harness, directory: Path) -> Pod:
+    """Start a caller that spools every message, after `orders` has declared its queues and stopped."""
+    await (await harness.start("orders")).terminate()
+    return await harness.start_client("shop", MESHQ_SPOOL_DIR=str(directory), MESHQ_ACK="spool")
+
+
+async def send(shop: Pod, numbers: range, address: str = "orders@1", headers: dict[str, str] | None = None) -> None:
+    for number in numbers:
+        await shop.send(address, body=b"%d" % number, headers=headers or {})
+
+
+async def read_queue(harness: Harness, count: int, queue: str = WORK) -> list[int]:
+    """Consume the queue until it has delivered `count` different numbers, and return them without duplicates."""
+    numbers = Recorder[int]()
+
+    def take(delivery: Delivery) -> None:
+        for request in decode(delivery.body):
+            numbers(int(request.body))  # type: ignore[union-attr, arg-type]
+        delivery.ack()
+
+    (await harness.broker_client()).subscribe(queue, 1, take)
+    return list(dict.fromkeys(await numbers.until(lambda seen: len(set(seen)) >= count)))
+
+
+async def spool_status(pod: Pod, field: str) -> object:
+    return (await pod.status())["spool"][field]
+
+
+async def wait_until_failing(harness: Harness, pod: Pod) -> None:
+    async def is_failing() -> bool:
+        return await spool_status(pod, "fault") != "ok"
+
+    await harness.until(is_failing)
+
+
+async def test_spooled_calls_survive_a_restart_and_arrive_in_order(harness: Harness, tmp_path: Path) -> None:
+    first = await start_spooling(harness, tmp_path)
+    harness.faults.outage("broker", first)
+    await send(first, range(10))
+    assert await spool_status(first, "waiting") == 10
+    await first.terminate()
+
+    second = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path), MESHQ_ACK="spool")
+    await send(second, range(10, 15))
+
+    assert await read_queue(harness, 15) == list(range(15))
+    assert await spool_status(second, "waiting") == 0
+
+
+@all_brokers
+async def test_broken_connections_lose_nothing_and_keep_the_order(harness: Harness, tmp_path: Path) -> None:
+    shop = await start_spooling(harness, tmp_path)
+
+    for start in range(0, 30, 10):
+        await send(shop, range(start, start + 10))
+        cut_connection(harness, shop)
+
+    assert await read_queue(harness, 30) == list(range(30))
+
+
+async def test_drain_waits_until_the_spool_is_empty(harness: Harness, tmp_path: Path) -> None:
+    shop = await start_spooling(harness, tmp_path)
+
+    with harness.faults.outage("broker", shop):
+        await send(shop, range(3))
+        shutdown = shop.terminate()
+        await asyncio.sleep(5)
+    await shutdown
+
+    assert await harness.depth(WORK) == (3, 0)
+
+
+@all_brokers
+async def test_call_without_a_queue_becomes_the_callers_dead_letter(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spooling, "PATIENCE", 3)
+    await (await harness.start("deleted")).terminate()
+    shop = await start_spooling(harness, tmp_path)
+    await (await harness.broker_client()).delete("meshq.deleted.v1.work")
+
+    await send(shop, range(1))
+    await send(shop, range(1, 3), "deleted@1")
+    await send(shop, range(3, 4))
+
+    letters = await dead_letters(harness, "shop.v1", 2)
+    assert [(letter["body"], letter["reason"], letter["sender"]) for letter in letters] == [
+        (body, "unsendable", "shop") for body in "12"
+    ]
+    assert await read_queue(harness, 2) == [0, 3]
+    assert await shop.metric("meshq_dead_lettered_total", reason="unsendable") == 2
+
+
+@all_brokers
+async def test_call_waits_for_a_queue_that_is_declared_late(harness: Harness, tmp_path: Path) -> None:
+    shop = await start_spooling(harness, tmp_path)
+    await (await harness.broker_client()).delete(WORK)
+    await send(shop, range(2))
+    await wait_until_failing(harness, shop)
+
+    await (await harness.broker_client()).declare(topology.service("orders.v1"))
+
+    assert await read_queue(harness, 2) == [0, 1]
+
+
+@all_brokers
+async def test_spooled_events_are_delivered_or_counted_as_unrouted(harness: Harness, tmp_path: Path) -> None:
+    subscriber = await start_subscriber(harness, subscription(), service="mail")
+    shop = await start_spooling(harness, tmp_path)
+
+    await shop.publish("nobody.subscribes")
+    await publish_numbers(shop, range(5))
+
+    assert await received_numbers(harness, 5, subscriber) == list(range(5))
+    assert await shop.metric("meshq_events_unrouted_total") == 1
+
+
+async def test_delay_starts_when_the_message_is_forwarded(harness: Harness, tmp_path: Path) -> None:
+    shop = await start_spooling(harness, tmp_path)
+    with harness.faults.outage("broker", shop):
+        await send(shop, range(1), headers={"Meshq-Delay": "10s"})
+        await asyncio.sleep(20)
+    reconnected = harness.now
+
+    await wait_for_depth(harness, WORK, 1)
+
+    assert harness.now - reconnected == pytest.approx(10, abs=1)
+
+
+@rabbitmq_only
+async def test_ordered_calls_keep_their_order_if_a_full_queue_rejects_some(
+    harness: Harness, external: ExternalClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(spooling, "FIRST_PAUSE", 0.05)
     monkeypatch.setattr(spooling, "LONGEST_PAUSE", 0.1)
+    shop = await start_spooling(harness, tmp_path)
+    partition = topology.partition_of("a")
+    queue = topology.key_queue("orders.v1", partition)
+    external.declare_queue(queue, {"x-queue-type": "quorum", "x-max-length": 3, "x-overflow": "reject-publish"})
+    external.channel.queue_bind(queue, topology.CALLS, topology.key_key("orders.v1", partition))
+
+    await send(shop, range(15), headers={"Meshq-Key": "a"})
+    await wait_until_failing(harness, shop)
+
+    assert await read_queue(harness, 15, queue) == list(range(15))
 
 
-async def receiver(backend: BrokerBackend, *wanted: Topology) -> Broker:
-    client = await backend.connect()
-    await client.declare(sum(wanted, EXCHANGES))
-    assert client.state.fault == ""
-    return client
-
-
-async def test_what_came_while_the_broker_was_away_arrives_in_order_when_it_is_back(
-    backend: BrokerBackend, tmp_path: Path
-) -> None:
-    orders = await receiver(backend, topology.service(ORDERS))
-    inbox = inbox_of(orders, WORK)
-    client = backend.client()  # not open yet: away
-    await client.declare(EXCHANGES)
-    sidecar = Sidecar(tmp_path / "spool", client)
-    await sidecar.accept(*map(work, range(1200)))
-    assert sidecar.spool.waiting == 1200
-    await client.open()
-    assert await all_came(inbox, 1200) == list(range(1200))
-    await sidecar.empty()
-    await sidecar.end()
-    assert sidecar.spool.waiting == 0
-
-
-async def test_the_next_process_goes_on_where_this_one_stopped(backend: BrokerBackend, tmp_path: Path) -> None:
-    orders = await receiver(backend, topology.service(ORDERS))
-    inbox = inbox_of(orders, WORK)
-    client = backend.client()
-    await client.declare(EXCHANGES)
-    first = Sidecar(tmp_path / "spool", client)
-    await first.accept(*map(work, range(300)))
-    await first.end(0.05)
-    second = Sidecar(tmp_path / "spool", client)
-    await second.accept(*map(work, range(300, 400)))
-    await client.open()
-    assert await all_came(inbox, 400) == list(range(400))
-    await second.end(20)
-
-
-async def test_connections_that_break_on_the_way_lose_nothing_and_keep_the_order(
-    backend: BrokerBackend, tmp_path: Path
-) -> None:
-    orders = await receiver(backend, topology.service(ORDERS))
-    inbox = inbox_of(orders, WORK)
-    client = await receiver(backend)
-    sidecar = Sidecar(tmp_path / "spool", client)
-    for begin in range(0, 3000, 600):
-        await sidecar.accept(*map(work, range(begin, begin + 600)))
-        await inbox.count(begin + 10)
-        await backend.cut(client)
-    found = await all_came(inbox, 3000)
-    assert first_of_each(found) == list(range(3000))
-    await sidecar.empty()
-    await sidecar.end()
-
-
-async def test_draining_waits_for_confirms(backend: BrokerBackend, tmp_path: Path) -> None:
-    orders = await receiver(backend, topology.service(ORDERS))
-    client = await receiver(backend)
-    sidecar = Sidecar(tmp_path / "spool", client)
-    await sidecar.accept(*map(work, range(500)))
-    await sidecar.end(20)
-    assert sidecar.spool.waiting == 0
-    assert await all_came(inbox_of(orders, WORK), 500) == list(range(500))
-
-
-async def test_a_call_to_nobody_is_found_in_our_own_dead_letters(backend: BrokerBackend, tmp_path: Path) -> None:
-    client = await receiver(backend, topology.service(ORDERS), topology.dead(SHOP))
-    sidecar = Sidecar(tmp_path / "spool", client)
-    letters, inbox = inbox_of(client, DEAD_LETTERS), inbox_of(client, WORK)
-    await sidecar.accept(work(0), work(1, "nobody.v1"), work(2, "nobody.v1"), work(3))
-    for number, delivery in enumerate(await letters.count(2), 1):
-        (letter,) = decode(delivery.body)
-        assert isinstance(letter, DeadLetter)
-        assert (letter.reason, letter.queue, letter.sender) == (dead.UNSENDABLE, "nobody.v1.work", "shop")
-        assert (letter.id, letter.body) == (f"m{number}", b"%d" % number)
-    assert await all_came(inbox, 2) == [0, 3]
-    await sidecar.empty()
-    assert sidecar.metrics.events == {f"dead_lettered:{dead.UNSENDABLE}": 2}
-    await sidecar.end()
-
-
-async def test_who_is_called_may_come_a_moment_later_than_the_broker(
-    backend: BrokerBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(spooling, "PATIENCE", 100_000)
-    client = await receiver(backend, topology.dead(SHOP))
-    sidecar = Sidecar(tmp_path / "spool", client)
-    await sidecar.accept(work(0), work(1))
-
-    async def refused() -> bool:
-        return "no queue takes it" in sidecar.forwarder.fault
-
-    await eventually(refused)
-    orders = await receiver(backend, topology.service(ORDERS))
-    assert first_of_each(await all_came(inbox_of(orders, WORK), 2)) == [0, 1]
-    await sidecar.empty()
-    await sidecar.end()
-
-
-async def test_events_go_to_their_subscriptions_or_are_counted(backend: BrokerBackend, tmp_path: Path) -> None:
-    client = await receiver(backend, topology.subscription(ORDERS, "paid", "paid.v1"))
-    sidecar = Sidecar(tmp_path / "spool", client)
-    inbox = inbox_of(client, topology.subscription_queue(ORDERS, "paid"))
-    await sidecar.accept(
-        *(Publication(EVENTS, topology.event_key("paid.v1"), b"%d" % n, f"m{n}", "event") for n in range(5)),
-        Publication(EVENTS, topology.event_key("unheard.v1"), b"9", "m9", "event"),
-    )
-    assert await all_came(inbox, 5) == [0, 1, 2, 3, 4]
-    await sidecar.empty()
-    assert sidecar.metrics.events == {"event_unrouted": 1}
-    await sidecar.end()
-
-
-async def test_a_delay_counts_from_when_it_is_forwarded(backend: BrokerBackend, tmp_path: Path) -> None:
-    orders = await receiver(backend, topology.shared(), topology.service(ORDERS))
-    inbox = inbox_of(orders, WORK)
-    client = backend.client()
-    await client.declare(EXCHANGES)
-    sidecar = Sidecar(tmp_path / "spool", client)
-    delayed = work(1)._replace(exchange=topology.DELAY, key=topology.delay_key(1, WORK))
-    await sidecar.accept(delayed, work(0))
-    loop = asyncio.get_running_loop()
-    opened = loop.time()
-    await client.open()
-    assert await all_came(inbox, 2) == [0, 1]
-    assert loop.time() - opened > 0.9
-    await sidecar.end(5)
-
-
-# --- what only a real server refuses ----------------------------------------------------------------------------------------
-
-
-@pytest.fixture(
-    params=[
-        pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
-        pytest.param("rabbitmq4", marks=pytest.mark.docker),
-    ]
-)
-def rabbit(request: pytest.FixtureRequest) -> Iterator[Rabbit]:
-    cluster: Cluster = request.getfixturevalue(request.param)
-    vhost = cluster.new_vhost()
-    yield Rabbit(cluster, vhost)
-    cluster.delete_vhost(vhost)
-
-
-def keyed(number: int, key: str) -> Publication:
-    request = Request(f"m{number}", "POST", b"/", [], b"%d" % number, "shop", accepted_ms=1, key=key)
-    routing = topology.key_key(ORDERS, topology.partition_of("a"))
-    return Publication(CALLS, routing, encode_request(request), f"m{number}", "call", "shop.results")
-
-
-async def test_messages_with_one_key_keep_their_order_though_the_queue_refuses_some(
-    rabbit: Rabbit, tmp_path: Path
-) -> None:
-    name = topology.key_queue(ORDERS, topology.partition_of("a"))
-    narrow = (("x-queue-type", "quorum"), ("x-max-length", 3), ("x-overflow", "reject-publish"))
-    key = topology.key_key(ORDERS, topology.partition_of("a"))
-    orders = await receiver(rabbit, Topology(queues=(Queue(name, narrow),), bindings=(Binding(CALLS, name, key),)))
-    client = await receiver(rabbit)
-    sidecar = Sidecar(tmp_path / "spool", client)
-    await sidecar.accept(*(keyed(n, "a") for n in range(40)))
-
-    async def refused() -> bool:
-        return "refuses it" in sidecar.forwarder.fault
-
-    await eventually(refused)
-    found: list[int] = []
-    inbox = Recorder[Delivery]()
-    orders.subscribe(name, 1, inbox)
-    while len(set(found)) < 40:
-        delivery = (await inbox.count(len(found) + 1))[-1]
-        found += [int(m.body) for m in decode(delivery.body) if isinstance(m, Request) and m.body]
-        delivery.ack()
-    assert found == list(range(40))
-    await sidecar.empty()
-    await sidecar.end()
-
-
-async def test_what_a_right_is_missing_for_goes_to_the_dead_letters_and_the_rest_arrives(
-    rabbit: Rabbit, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@rabbitmq_only
+async def test_forbidden_call_is_dead_lettered_and_the_others_arrive(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spooling, "PATIENCE", 4)
-    await receiver(rabbit, topology.shared(), topology.service(ORDERS), topology.service("secret.v1"))
-    every = (".*", ".*", ".*")
-    client = rabbit.as_user("shop", every)
-    rabbit.cluster.management.permit_topic(rabbit.vhost, client.user, CALLS, r"^orders\.", ".*")
-    await client.declare(topology.dead(SHOP))
-    await client.open()
-    sidecar = Sidecar(tmp_path / "spool", client)
-    letters, inbox = inbox_of(client, DEAD_LETTERS), inbox_of(client, WORK)
-    await sidecar.accept(work(0), work(1), work(2, "secret.v1"), work(3), work(4))
-    (letter,) = decode((await letters.count(1))[0].body)
-    assert isinstance(letter, DeadLetter)
-    assert (letter.id, letter.reason) == ("m2", dead.UNSENDABLE)
-    assert first_of_each(await all_came(inbox, 4)) == [0, 1, 3, 4]
-    await sidecar.empty()
-    await sidecar.end()
+    monkeypatch.setattr(spooling, "FIRST_PAUSE", 0.05)
+    monkeypatch.setattr(spooling, "LONGEST_PAUSE", 0.1)
+    await harness.start("secret")
+    assert harness.rabbitmq is not None
+    user = f"shop-{harness.vhost}"
+    harness.rabbitmq.add_user(user, "secret", harness.vhost, (".*",) * 3, {topology.CALLS: (r"^orders\.", ".*")})
+    harness.logins = {"shop": (user, "secret")}
+    shop = await start_spooling(harness, tmp_path)
+
+    await send(shop, range(2))
+    await send(shop, range(2, 3), "secret@1")
+    await send(shop, range(3, 5))
+
+    assert [(letter["body"], letter["reason"]) for letter in await dead_letters(harness, "shop.v1")] == [
+        ("2", "unsendable")
+    ]
+    assert await read_queue(harness, 4) == [0, 1, 3, 4]

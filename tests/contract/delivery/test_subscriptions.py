@@ -1,211 +1,202 @@
-"""Subscriptions that an app makes, changes and deletes, over every broker."""
+"""The subscriptions API: an application creates, changes and deletes its subscriptions."""
 
-import json
 from typing import Any
 
-from meshq.core.http import HttpResponse, header
-from meshq.core.topology import dead_queue, partition_queue, subscription_queue
-from meshq.tasks import Tasks
-from meshq_sidecar.api.subscriptions import SubscriptionsApi
-from meshq_sidecar.subscriptions.subscriptions import MAX_SUBSCRIPTIONS
-from tests.contract.broker.backends import BrokerBackend, eventually
-from tests.contract.delivery.event_rigs import Member, Mesh, Posted, numbers, subscription
-from tests.support.fakes.exchange import OneExchange
+import pytest
 
-SETTLED = {"event": "payments.settled@1", "path": "/on/settled"}
-QUEUE = subscription_queue("shop.v1", "settled")
+from meshq_sidecar.subscriptions import subscriptions
+from tests.contract.delivery.brokers import all_brokers
+from tests.contract.delivery.helpers import (
+    EVENT,
+    cut_connection,
+    has_queue,
+    pause,
+    publish_numbers,
+    received,
+    received_numbers,
+    resume,
+    start_subscriber,
+    subscription,
+    wait_for_consumers,
+)
+from tests.support.harness import Harness
 
-
-async def ask(member: Member, method: str, name: str = "", body: Any = None, listens: bool = True) -> HttpResponse:
-    path = f"/v1/subscriptions/{name}" if name else "/v1/subscriptions"
-    exchange = OneExchange(method, path, [], None if body is None else json.dumps(body).encode())
-    SubscriptionsApi(member.subscriptions, member.leftovers, Tasks(), listens=listens).handle(
-        exchange, exchange.carried, path.encode()
-    )
-    return await exchange.answer()
-
-
-async def put(member: Member, name: str, **body: Any) -> int:
-    response = await ask(member, "PUT", name, SETTLED | body)
-    return response.status
+URL = "/v1/subscriptions/settled"
+QUEUE = "meshq.shop.v1.on.settled"
 
 
-def shown(response: HttpResponse) -> Any:
-    return json.loads(response.body)
+@all_brokers
+async def test_created_subscription_is_listed_and_receives_events(harness: Harness) -> None:
+    shop = await start_subscriber(harness)
+
+    response = await shop.api(f"PUT {URL}", json={"event": EVENT, "path": "/on/settled"})
+
+    expected = {"name": "settled", "event": f"{EVENT}@1", "path": "/on/settled", "mode": "shared", "state": "active"}
+    assert (response.status, response.headers["Location"], response.json()) == (201, URL, expected)
+    assert (await shop.request(f"GET {URL}?ignored=1")).json() == expected
+    assert (await shop.request("GET /v1/subscriptions")).json() == [expected]
+    assert (await shop.status())["subscriptions"] == 1
+    await publish_numbers(shop, [1])
+    assert [request.target for request in await received(harness, 1, shop)] == ["/on/settled"]
 
 
-async def exists(member: Member, queue: str) -> bool:
-    return bool(await member.broker.stats([queue]))
+async def test_repeated_put_changes_nothing(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription("zebra", event="a.b"), subscription())
+
+    assert (await shop.api(f"PUT {URL}", json=subscription(event=f"{EVENT}@1"))).status == 200
+
+    assert [item["name"] for item in (await shop.request("GET /v1/subscriptions")).json()] == ["settled", "zebra"]
+    await publish_numbers(shop, [1])
+    assert await received_numbers(harness, 1, shop) == [1]
 
 
-async def test_a_subscription_that_is_made_gets_what_is_published_from_then_on(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a")
-        response = await ask(shop, "PUT", "settled", SETTLED)
-        assert (response.status, header(response.headers, b"location")) == (201, b"/v1/subscriptions/settled")
-        made = {"name": "settled", **SETTLED, "mode": "shared", "state": "active"}
-        assert shown(response) == made
-        assert (await shop.publish("payments.settled", b"1")).status == 202
-        assert numbers(await mesh.posted.count(1)) == [1]
-        assert shown(await ask(shop, "GET", "settled")) == made
-        assert shown(await ask(shop, "GET")) == [made]
+@all_brokers
+async def test_changed_subscription_keeps_its_queue_and_gets_only_the_new_event(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    await pause(shop)
+    await publish_numbers(shop, [1])
+
+    response = await shop.api(f"PUT {URL}", json=subscription(event="payments.refunded", path="/refunded"))
+
+    assert response.status == 200
+    assert (await shop.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
+    await shop.publish("payments.refunded", body=b"2")
+    await resume(shop)
+    assert await received_numbers(harness, 2, shop) == [1, 2]
+    assert {request.target for request in shop.app.requests} == {"/refunded"}
 
 
-async def test_making_it_again_changes_nothing(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        assert await put(shop, "settled") == 200
-        assert await put(shop, "settled", mode="shared", event="payments.settled") == 200
-        await shop.publish("payments.settled", b"1")
-        await mesh.posted.count(1)
-        assert len(shop.subscriptions) == 1
+@all_brokers
+@pytest.mark.parametrize(
+    ("mode", "queue"),
+    [("shared", QUEUE), ("exclusive", QUEUE), ("ordered", f"{QUEUE}.k7"), ("broadcast", f"{QUEUE}.shop-1")],
+)
+async def test_deleted_subscription_is_removed_from_the_broker(harness: Harness, mode: str, queue: str) -> None:
+    shop = await start_subscriber(harness, subscription("other", event="a.b"))
+    assert (await shop.api(f"PUT {URL}", json=subscription(mode=mode))).status == 201
+    assert await has_queue(harness, queue)
+
+    assert (await shop.api(f"DELETE {URL}")).status == 204
+
+    assert (await shop.request(f"GET {URL}")).status == 404
+    assert (await shop.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
+    assert not await has_queue(harness, queue)
+    assert await has_queue(harness, "meshq.shop.v1.dead")
+    assert [item["name"] for item in (await shop.request("GET /v1/subscriptions")).json()] == ["other"]
 
 
-async def test_one_that_is_changed_gets_other_events_on_another_path(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a")
-        assert await put(shop, "settled") == 201
-        assert await put(shop, "settled", event="payments.refunded", path="/on/refunded") == 200
-        assert header((await shop.publish("payments.settled")).headers, b"meshq-subscribers") == b"0"
-        await shop.publish("payments.refunded", b"2")
-        posted = await mesh.posted.count(1)
-        assert [(each.path, each.body) for each in posted] == [("/on/refunded", b"2")]
-        assert (await ask(shop, "DELETE", "settled")).status == 204
-        await eventually(lambda: gone(shop, QUEUE))
+@all_brokers
+async def test_deleting_a_subscription_keeps_its_queued_events(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+    await pause(shop)
+    await publish_numbers(shop, range(3))
+
+    assert (await shop.api(f"DELETE {URL}")).status == 204
+    await resume(shop)
+
+    assert await harness.depth(QUEUE) == (3, 0)
+    assert (await shop.api(f"PUT {URL}", json=subscription())).status == 201
+    assert await received_numbers(harness, 3, shop) == [0, 1, 2]
 
 
-async def gone(member: Member, queue: str) -> bool:
-    return not await exists(member, queue)
+async def test_changing_the_mode_is_a_conflict(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription())
+
+    assert (await shop.api(f"PUT {URL}", json=subscription(mode="ordered"))).status == 409
+
+    assert (await shop.request(f"GET {URL}")).json()["mode"] == "shared"
+    await publish_numbers(shop, [1])
+    await received(harness, 1, shop)
 
 
-async def test_one_that_is_deleted_is_gone_from_the_broker(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription("other", "a.b", "/other"))
-        for name, mode in {"settled": "shared", "sorted": "ordered", "each": "broadcast", "only": "exclusive"}.items():
-            assert await put(shop, name, mode=mode) == 201
-            assert (await ask(shop, "DELETE", name)).status == 204
-            assert (await ask(shop, "GET", name)).status == 404
-        assert header((await shop.publish("payments.settled")).headers, b"meshq-subscribers") == b"0"
-        for queue in (QUEUE, partition_queue("shop.v1", "sorted", 7), subscription_queue("shop.v1", "only")):
-            await eventually(lambda queue=queue: gone(shop, queue))  # type: ignore[misc]
-        assert await exists(shop, dead_queue("shop.v1")), "that one is the service's"
-        assert [each["name"] for each in shown(await ask(shop, "GET"))] == ["other"]
+@all_brokers
+async def test_existing_queue_of_another_mode_is_a_conflict(harness: Harness) -> None:
+    await (await start_subscriber(harness, subscription())).kill()
+    shop = await start_subscriber(harness)
+
+    response = await shop.api(f"PUT {URL}", json=subscription(mode="exclusive"))
+
+    assert response.status == 409
+    assert "x-single-active-consumer" in response.json()["detail"]
+    assert (await shop.request("GET /v1/subscriptions")).json() == []
+    await harness.until(shop.is_ready)
+    assert (await shop.api(f"PUT {URL}", json=subscription())).status == 201
 
 
-async def test_what_still_waits_is_kept_when_its_subscription_is_deleted(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        shop.work.queues.pause()
-        for number in range(3):
-            await shop.publish("payments.settled", b"%d" % number)
-        assert (await ask(shop, "DELETE", "settled")).status == 204
-        assert await exists(shop, QUEUE)
-        shop.work.queues.resume()
-        assert await put(shop, "settled") == 201
-        assert sorted(numbers(await mesh.posted.count(3))) == [0, 1, 2]
+async def test_subscription_is_pending_until_the_broker_is_available(harness: Harness) -> None:
+    shop = await start_subscriber(harness)
+
+    with harness.faults.outage("broker", shop):
+        response = await shop.api(f"PUT {URL}", json=subscription())
+        assert (response.status, response.json()["state"]) == (202, "pending")
+        assert response.json()["detail"]
+        assert (await shop.api(f"DELETE {URL}")).error == "unavailable"
+        assert (await shop.request(f"GET {URL}")).json()["state"] == "pending"
+
+    await wait_for_consumers(harness, QUEUE)
+    assert (await shop.request(f"GET {URL}")).json()["state"] == "active"
+    await publish_numbers(shop, [1])
+    await received(harness, 1, shop)
 
 
-async def test_its_mode_cannot_be_changed(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription())
-        response = await ask(shop, "PUT", "settled", SETTLED | {"mode": "ordered"})
-        assert response.status == 409
-        assert "delete the subscription first, or choose another name" in shown(response)["detail"]
-        assert shown(await ask(shop, "GET", "settled"))["mode"] == "shared"
-        await shop.publish("payments.settled", b"1")
-        await mesh.posted.count(1)
+@pytest.mark.parametrize(
+    ("name", "body", "named"),
+    [
+        ("Settled", subscription(), "'Settled'"),
+        ("settled", None, "not JSON"),
+        ("settled", [], "map"),
+        ("settled", {"event": "x", "pth": "/x"}, "pth"),
+        ("settled", subscription("other"), "'other'"),
+    ],
+)
+async def test_invalid_subscription_is_rejected(harness: Harness, name: str, body: Any, named: str) -> None:
+    shop = await start_subscriber(harness)
+
+    response = await shop.api(f"PUT /v1/subscriptions/{name}", json=body)
+
+    assert (response.status, response.error) == (400, "bad-request")
+    assert named in response.json()["detail"]
+    assert (await shop.request("GET /v1/subscriptions")).json() == []
 
 
-async def test_a_queue_of_another_mode_on_the_broker_is_a_conflict_too(backend: BrokerBackend) -> None:
-    """As an earlier version of the app left it."""
-    async with Mesh(backend) as mesh:
-        await (await mesh.member("shop", "shop-a", subscription())).die()
-        shop = await mesh.member("shop", "shop-b")
-        response = await ask(shop, "PUT", "settled", SETTLED | {"mode": "exclusive"})
-        assert response.status == 409
-        assert "x-single-active-consumer" in shown(response)["detail"]
-        assert shown(await ask(shop, "GET")) == []
-        await eventually(lambda: _well(shop))
-        assert await put(shop, "settled") == 201, "as it is there"
+async def test_sidecar_that_cannot_deliver_events_rejects_subscriptions(harness: Harness) -> None:
+    client = await harness.start_client("mail")
+    not_durable = await harness.start("shop", MESHQ_DURABLE="0")
+
+    for pod, setting in ((client, "MESHQ_APP_PORT"), (not_durable, "MESHQ_DURABLE")):
+        response = await pod.api(f"PUT {URL}", json=subscription())
+        assert (response.error, setting in response.json()["detail"]) == ("bad-request", True)
 
 
-async def _well(member: Member) -> bool:
-    return not member.broker.state.fault
+async def test_unsupported_requests_are_rejected(harness: Harness) -> None:
+    shop = await start_subscriber(harness)
+
+    assert (await shop.api(f"POST {URL}")).status == 405
+    assert (await shop.api("PUT /v1/subscriptions")).status == 405
+    assert (await shop.api(f"DELETE {URL}")).status == 404
+    assert (await shop.request(f"PUT {URL}", json=subscription())).status == 403, "it lacks the CSRF protection header"
+    with harness.faults.outage("registry", shop):
+        assert (await shop.api(f"DELETE {URL}")).status == 404
 
 
-async def test_without_a_broker_it_is_pending_and_made_later(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a")
-        other = Member(backend.client(), shop.store, "shop", "shop-b", mesh.posted)
-        response = await ask(other, "PUT", "settled", SETTLED)
-        assert (response.status, shown(response)["state"]) == (202, "pending")
-        assert shown(response)["detail"]
-        assert (await ask(other, "DELETE", "settled")).status == 503
-        assert shown(await ask(other, "GET", "settled"))["state"] == "pending"
-        await other.broker.open()
-        other.work.queues.resume()
-        await eventually(lambda: exists(shop, QUEUE))
-        await eventually(lambda: _active(other))
-        await shop.publish("payments.settled", b"1")
-        posted = await mesh.posted.count(1)
-        assert posted[0].instance == "shop-b"
-        await other.die()
+async def test_number_of_subscriptions_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subscriptions, "MAX_SUBSCRIPTIONS", 2)
+    shop = await start_subscriber(harness)
+
+    responses = [await shop.api(f"PUT /v1/subscriptions/{name}", json=subscription(name)) for name in "abca"]
+
+    assert [response.status for response in responses] == [201, 201, 429, 200]
+    assert responses[2].error == "overloaded"
 
 
-async def _active(member: Member) -> bool:
-    return bool(shown(await ask(member, "GET", "settled"))["state"] == "active")
+@all_brokers
+async def test_subscriptions_are_restored_after_a_lost_connection(harness: Harness) -> None:
+    shop = await start_subscriber(harness, subscription(), subscription("each", "broadcast"))
+    payments = await harness.start_client("payments")
 
+    cut_connection(harness, shop)
+    await harness.until(lambda: shop.metric("meshq_broker_reconnects_total"))
+    await harness.until(shop.is_ready)
+    await publish_numbers(payments, [1])
 
-async def test_what_is_asked_wrongly_says_why(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a")
-        cases: list[tuple[str, Any, str]] = [
-            ("Settled", SETTLED, "'Settled' is not a name"),
-            ("settled", None, "the body is not JSON"),
-            ("settled", [], "give a map such as"),
-            ("settled", {"event": "x", "pth": "/x"}, "pth: no such key; did you mean path?; path: is required"),
-            ("settled", SETTLED | {"name": "other"}, "the name is 'other' here and 'settled' in the address"),
-        ]
-        for name, body, says in cases:
-            response = await ask(shop, "PUT", name, body)
-            assert (response.status, header(response.headers, b"meshq-error")) == (400, b"bad-request")
-            assert says in shown(response)["detail"]
-        response = await ask(shop, "PUT", "settled", SETTLED, listens=False)
-        assert response.status == 400
-        assert "MESHQ_APP_PORT" in shown(response)["detail"]
-        assert [
-            (await ask(shop, *asked)).status for asked in (("POST", "settled"), ("PUT", ""), ("DELETE", "settled"))
-        ] == [
-            405,
-            405,
-            404,
-        ]
-        assert len(shop.subscriptions) == 0
-
-
-async def test_there_is_a_most_of_them(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a")
-        shop.subscriptions._held = dict.fromkeys(map(str, range(MAX_SUBSCRIPTIONS)))  # type: ignore[assignment]
-        response = await ask(shop, "PUT", "settled", SETTLED)
-        shop.subscriptions._held = {}
-        assert (response.status, header(response.headers, b"meshq-error")) == (429, b"overloaded")
-
-
-async def test_subscriptions_come_back_after_the_connection_was_lost(backend: BrokerBackend) -> None:
-    async with Mesh(backend) as mesh:
-        shop = await mesh.member("shop", "shop-a", subscription(), subscription("each", path="/each", mode="broadcast"))
-        payments = await mesh.member("payments", "payments-a")
-        await backend.cut(shop.broker)
-        await eventually(lambda: _both(shop))
-
-        def both_got(posted: list[Posted]) -> bool:
-            return {each.path for each in posted if each.body == b"1"} == {"/on/settled", "/each"}
-
-        await payments.publish("payments.settled", b"1")
-        await mesh.posted.until(both_got)
-
-
-async def _both(member: Member) -> bool:
-    found = await member.broker.stats([QUEUE, "meshq.shop.v1.on.each.shop-a"])
-    return len(found) == 2 and all(figures.consumers for figures in found)
+    assert {request.target for request in await received(harness, 2, shop)} == {"/settled", "/each"}

@@ -32,6 +32,7 @@ from tests.support.harness.faults import Disk, Faults, ServerProxy
 from tests.support.harness.http import App, Response, fetch
 from tests.support.harness.network import Network
 from tests.support.harness.pod import Pod
+from tests.support.servers.rabbitmq import Cluster
 from tests.support.virtual_time import VirtualLoop
 
 T = TypeVar("T")
@@ -70,11 +71,15 @@ class Harness:
     exception that a sidecar logs, or that reaches the event loop, fails the test.
 
     Args:
-        broker_url: A real RabbitMQ to use instead of the embedded broker. Time is then real too.
+        rabbitmq: A real RabbitMQ to use instead of the embedded broker. Time is then real too.
+        vhost: The mesh's virtual host on it.
     """
 
-    def __init__(self, broker_url: str | None = None) -> None:
-        self.virtual = broker_url is None
+    def __init__(self, rabbitmq: Cluster | None = None, vhost: str = "") -> None:
+        self.rabbitmq, self.vhost = rabbitmq, vhost
+        self.virtual = rabbitmq is None
+        self.logins: Mapping[str, tuple[str, str]] = {}
+        """RabbitMQ user name and password by service. Other services connect as the administrator."""
         self.clock = ManualClock() if self.virtual else SystemClock()
         self.pods: list[Pod] = []
         self.faults = Faults(self)
@@ -88,7 +93,6 @@ class Harness:
         """Keyword arguments of `Control`, such as `access` or `tokens`. Set them before the first control request."""
         self.sdk_cleanup = AsyncExitStack()
         self._cleanup = AsyncExitStack()
-        self._broker_url = broker_url
         self._wait = VIRTUAL_WAIT if self.virtual else REAL_WAIT
         self._started = Counter[str]()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -124,7 +128,7 @@ class Harness:
             "MESHQ_SERVICE": service,
             "MESHQ_SERVICE_VERSION": version,
             "MESHQ_INSTANCE": f"{service}-{self._started[service]}",
-            "MESHQ_BROKER_URL": self._broker_url or "embedded:",
+            "MESHQ_BROKER_URL": self.rabbitmq.url(self.vhost) if self.rabbitmq else "embedded:",
             "MESHQ_REGISTRY_URL": "embedded:",
             **{f"MESHQ_{name}": str(self.network.new_port()) for name in ("PORT", "ADMIN_PORT", "DNS_PORT")},
             **({"MESHQ_APP_PORT": str(application.port)} if application else {}),
@@ -236,9 +240,10 @@ class Harness:
         return self._hub
 
     def connect_broker(self, user: str) -> Broker:
-        if self._broker_url is None:
+        if self.rabbitmq is None:
             return self.hub.connect(user)
-        return choose.broker(self._broker_url, f"harness {user}", user, self.clock, SYSTEM)
+        url = self.rabbitmq.url(self.vhost, *self.logins.get(user, ()))
+        return choose.broker(url, f"harness {user}", user, self.clock, SYSTEM)
 
     async def broker_client(self, user: str = "operator") -> Broker:
         """Return an open broker connection without a sidecar: an external AMQP client, or an attacker."""
@@ -264,9 +269,9 @@ class Harness:
         """Return the statistics of all queues, as the broker's management API does."""
         if self.faults.hit("statistics outage", None):
             raise OSError("injected statistics outage")
-        if self._broker_url is None:
+        if self.rabbitmq is None:
             return self.hub.stats(self.hub.queue_names)
-        return list(await management(self._broker_url, "", self.clock)())
+        return list(await management(self.rabbitmq.url(self.vhost), self.rabbitmq.management_url, self.clock)())
 
     # --- running a test -----------------------------------------------------------------------------------------------
 
