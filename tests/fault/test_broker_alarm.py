@@ -2,7 +2,6 @@
 node of its own, because alarms and time limits are a whole node's."""
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
@@ -14,18 +13,9 @@ from meshq.adapters.amqp.administration import Administration
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.amqp.publisher import WINDOW_BYTES, WINDOW_MESSAGES
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core import topology
-from meshq.core.call import Call
-from meshq.core.http import Failed, HttpRequest, HttpResponse
-from meshq.core.instances import ServiceRecord, Snapshot
-from meshq.core.names import parse_version
-from meshq.core.selectors import parse_address
-from meshq.messaging.sender import Sender
 from meshq.ports import BrokerAway, BrokerState, Delivery, Published
 from tests.contract.broker.backends import Recorder, eventually, message, published, queue
-from tests.support.fakes.doubles import Counted, Pictured, caller
-from tests.support.rigs.receiver import TOPIC, Receiver
+from tests.support.harness import Harness
 from tests.support.servers.find import own_rabbitmq
 from tests.support.servers.rabbitmq import Cluster
 
@@ -134,54 +124,30 @@ def test_a_delivery_that_is_kept_too_long_comes_to_another(node: Cluster) -> Non
         node.nodes[0].ctl("eval", limits.format(1_800_000, 60_000))
 
 
-class Shop:
-    """An app whose answer to `/large` is of 1 MB."""
+def test_message_over_the_brokers_size_limit_fails_no_other_call(node: Cluster) -> None:
+    """One call in twenty has an oversized body or response. The others are POST requests, which are never resent."""
+    harness = Harness(node, node.new_vhost())
 
-    def request(self, request: HttpRequest, timeout: float, done: Callable[[HttpResponse | Failed], None]) -> Any:
-        done(HttpResponse(200, [], bytes(10**6) if request.target == b"/large" else b"ok"))
-        return lambda: None
+    async def test() -> None:
+        orders = await harness.start("orders")
+        orders.app.handler = lambda request: request.respond(200, bytes(10**6 if request.target == "/download" else 1))
+        shop = await harness.start_client("shop")
 
-    async def close(self) -> None: ...
-
-
-def test_one_message_over_the_brokers_limit_is_nobody_elses_concern(node: Cluster) -> None:
-    """One call in twenty, by its body or by its answer, while all others are such as are never sent twice."""
-
-    async def test(client: AmqpBroker, other: AmqpBroker) -> None:
-        clock = SystemClock()
-        receiver = Receiver(other, EmbeddedStore(clock), clock, Shop(), concurrency=20)
-        await other.declare(topology.service(TOPIC))
-        receiver.calls.resume()
-        picture = Snapshot(1, {"orders": ServiceRecord("orders", {2: parse_version("2.1.0")})})
-        shop = caller(Sender("shop", "s-1", client, Pictured(picture), clock, Counted()))
-        await eventually(lambda: _has_replies(client))
-        answers = Recorder[tuple[str, int]]()
-
-        def ask(path: str, body: bytes) -> None:
-            made = Call(parse_address("orders@2"), "POST", path.encode(), [], body, 20_000, None, False)
-            shop.call(made, lambda response: answers((path, response.status)))
-
-        for turn in range(10):
-            for number in range(20):
-                path = "/small" if number != 10 else "/large" if turn % 2 else "/sent"
-                ask(path, bytes(10**6) if path == "/sent" else b"x")
-            await answers.count(20 * (turn + 1))
-        assert Counter(answers.seen) == {("/small", 200): 190, ("/large", 502): 5, ("/sent", 413): 5}
-        assert (client.largest, other.largest) == (524_288, 524_288)
-        await receiver.close()
+        for path, size, status in [("/upload", 10**6, 413), ("/download", 1, 502)] * 2:
+            requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9
+            calls = [shop.call("orders", f"POST {target}", body=bytes(length)) for target, length in requests]
+            assert [response.status for response in await asyncio.gather(*calls)] == [200] * 10 + [status] + [200] * 9
+        assert [(await pod.status())["largestMessage"] for pod in (shop, orders)] == [524_288] * 2
 
     limit = "application:set_env(rabbit, max_message_size, {0}), persistent_term:put(max_message_size, {0})."
     node.nodes[0].ctl("eval", limit.format(524_288))
     try:
-        said = Administration(node.url("/"), node.management_url, SystemClock()).refusal("/", 2**20)
-        assert said == "message size 1048576 is larger than configured max size 524288"  # as `meshq check` shows it
-        run(node, test)
+        reason = Administration(node.url("/"), node.management_url, SystemClock()).refusal("/", 2**20)
+        assert reason == "message size 1048576 is larger than configured max size 524288"  # as `meshq check` shows it
+        harness.run(test)
     finally:
         node.nodes[0].ctl("eval", limit.format(16 * 2**20))
-
-
-async def _has_replies(client: AmqpBroker) -> bool:
-    return bool(client.reply_to)
+        node.delete_vhost(harness.vhost)
 
 
 def test_what_waits_for_its_confirm_is_bounded(node: Cluster) -> None:

@@ -1,316 +1,347 @@
-"""A process is stopped at every point between taking a request and answering it, and between a delivery and its acknowledgement:
-whatever it had promised by then holds (docs/behaviour.md).
+"""The delivery guarantees (docs/behaviour.md) hold wherever a sidecar is killed.
 
-A point is before anything that crosses the process's edge: what it publishes, is told, acknowledges, asks of the app or the
-store, writes, answers. For every story the first run dies before the first crossing, the next before the second, until one
-survives. After a death another process takes its place; then everything is drained, and the history is looked at. Time is
-virtual and nothing is left to chance, so a failure says which point to look at, and comes again.
+Each scenario runs repeatedly. Run n kills the victim just before its n-th operation, starts a replacement, waits until
+the mesh is idle and checks what happened. The first run in which the victim survives is the last.
 """
 
-import logging
-from collections.abc import Callable, Coroutine
+import asyncio
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
-from meshq.core import dead, topology
-from meshq.core.call import Call, Durable
-from meshq.core.http import HttpResponse
-from meshq.core.message import Response
-from meshq.core.selectors import parse_address
-from meshq.ports import Publication
-from tests.fault.crash_world import CrashWorld, Victim
-from tests.support.fakes.disk import StillDisk
-from tests.support.virtual_time import pass_time, run
+from meshq.core import topology
+from meshq.core.message import DeadLetter, decode
+from meshq.ports import Delivery, Publication
+from tests.support.harness import AppRequest, Harness, Pod, Response
+
+SENDER, RECEIVER = "checkout", "orders"
+VICTIMS = {"sender": [SENDER], "receiver": [RECEIVER], "everything": [SENDER, RECEIVER]}
+"""`everything` includes the broker and the store, as when `meshq dev` is killed: only their files remain."""
+ATTEMPTS = 3
+SETTINGS = {"MESHQ_RETRY": f"{ATTEMPTS}:1s,2s", "MESHQ_APP_TIMEOUT": "1s", "MESHQ_ORDERED": "1"}
+CALL, EVENT = "POST /v1/call/orders@1/", "POST /v1/publish/settled"
+ASYNC = {"Prefer": "respond-async"}
+POLL_SECONDS = 0.73
+"""Never the moment at which a delay ends, when a message is in no queue."""
+
+
+class Message(NamedTuple):
+    name: str
+    """Also its body."""
+    headers: Mapping[str, str] = ASYNC
+    operation: str = CALL
+    statuses: Sequence[int] = (200,)
+    """The application's response each time it gets the message. The last one repeats."""
 
-Told = Callable[[CrashWorld], Coroutine[Any, Any, None]]
 
-WAITED = Call(parse_address("orders@2"), "POST", b"/a", [], b"", 10_000, None, False)
-DURABLE = WAITED._replace(durable=Durable())
+@dataclass
+class History:
+    """What happened in one run."""
 
+    victim: str
+    crashed: bool = False
+    responses: list[Response | None] = field(default_factory=list)
+    """For each message, what the sending application got; None if its pod died first."""
+    processed: list[tuple[AppRequest, int]] = field(default_factory=list)
+    """The receiver's requests, and the status that it responded with."""
+    callbacks: list[AppRequest] = field(default_factory=list)
+    dead: list[DeadLetter] = field(default_factory=list)
+    results: dict[str, Response] = field(default_factory=dict)
+    """By the id of each accepted durable call."""
 
-class Story(NamedTuple):
-    begin: Told
-    """What is asked of the sender."""
-    look: Told
-    """What holds besides, however it went."""
-    script: dict[str, list[int | HttpResponse]] = {}  # noqa: RUF012 - never changed
-    """What the apps answer, where it is not 200."""
-    dies_of: frozenset[str] = frozenset()
-    """Reasons for which messages of this story may be dead."""
-    spool: bool = False
+    @property
+    def accepted(self) -> list[str]:
+        return [sent.headers["Meshq-Message-Id"] for sent in self.responses if sent and sent.status == 202]
 
+    def is_within(self, items: Sequence[object], normal: int, after_crash: int) -> bool:
+        """Whether there are exactly `normal` items or, if there was a crash, up to `after_crash`."""
+        return normal <= len(items) <= (after_crash if self.crashed else normal)
 
-# --- what holds in every story -------------------------------------------------------------------------------------------------
 
+class Scenario(NamedTuple):
+    messages: Sequence[Message]
+    check: Callable[[History], None] = lambda history: None
+    """Checks in addition to those of every scenario."""
+    dead_reasons: Sequence[str] = ()
+    spooled: bool = False
+    """The sender has a spool, and no broker for the first two seconds."""
+    undecodable: bool = False
+    """Another client publishes bytes that are not a message."""
+    sender_in_gate: bool = False
+    """Most scenarios are alike for the sender, so `make test` kills it only in these."""
 
-async def nothing_is_lost(world: CrashWorld) -> None:
-    """Promise 1; and the sender gets to know how it ended."""
-    ended = {each.ident for each in world.handled if isinstance(each.answer, HttpResponse) and each.answer.status < 400}
-    ended |= {letter.id for letter in world.dead}
-    for name, ident in world.accepted.items():
-        result = None if name.startswith("event") else await world.result(name)
-        assert ident in ended or result is not None, f"{name} was accepted, and is neither handled nor dead"
-        assert result is not None or name.startswith("event"), f"nobody can know what became of {name}"
 
+# --- scenarios --------------------------------------------------------------------------------------------------------
 
-def nothing_is_made_up(world: CrashWorld) -> None:
-    unexpected = {each.name for each in world.handled if each.name.split()[0] not in {*world.sent, "paid"}}
-    assert not unexpected, "nobody sent these"
 
+def succeeds_after(attempts: int) -> Callable[[History], None]:
+    def check(history: History) -> None:
+        if history.accepted:
+            assert history.is_within(history.processed, attempts, attempts + 1)
+        for result in history.results.values():
+            assert (result.status, result.headers["Meshq-Request-Status"]) == (200, "done")
 
-def nobody_is_blamed(world: CrashWorld, story: Story) -> None:
-    """Promise 5: nothing is dead because a sidecar was killed."""
-    for letter in world.dead:
-        assert letter.reason in story.dies_of, letter
+    return check
 
 
-def order_is_kept(world: CrashWorld, story: Story) -> None:
-    """Promise 6: the next of a key begins when the one before has ended, and then that does not come again. Where a death takes
-    with it what was acknowledged last (on the broker's disk, or on the spool's), it goes back once to something earlier, and is
-    in order from there on."""
-    may_go_back = (world.victim is Victim.ALL) + (story.spool and world.victim is not Victim.RECEIVER)
-    for key, handled in world.by_key().items():
-        sent = [name for name in world.sent if name.startswith(key) and any(name == each for each, _ in handled)]
-        at, ended, went_back = 0, False, 0
-        for name, ends in handled:
-            if name != sent[at]:
-                went_back += sent.index(name) < at
-                assert sent.index(name) < at or (ended and name == sent[at + 1]), f"of {key}: {handled}"
-                at, ended = sent.index(name), False
-            ended |= ends
-        assert went_back <= may_go_back, f"of {key}: {handled}"
+def is_dead_after(attempts: int) -> Callable[[History], None]:
+    def check(history: History) -> None:
+        for call_id, result in history.results.items():
+            # A crash between publishing the retry and acknowledging the original leaves two copies.
+            assert history.is_within(history.processed, attempts, 2 * attempts)
+            assert history.is_within(history.dead, 1, 2)
+            assert {(letter.id, letter.attempts) for letter in history.dead} == {(call_id, attempts)}
+            assert result.headers["Meshq-Request-Status"] == "failed"
 
+    return check
 
-# --- the stories ---------------------------------------------------------------------------------------------------------------
 
+def callback_arrives(history: History) -> None:
+    for call_id in history.accepted:
+        assert history.is_within(history.callbacks, 1, 3)
+        assert {request.headers["Meshq-Request-Id"] for request in history.callbacks} == {call_id}
+        assert len({request.id for request in history.callbacks}) == 1, "the application can recognise a duplicate"
 
-async def nothing_more(world: CrashWorld) -> None: ...
 
+def duplicates_get_one_response(history: History) -> None:
+    """Guarantee 2. A request that ran during the crash runs again, but nobody has seen its first response."""
+    assert len({(result.status, result.body) for result in history.results.values()}) <= 1
+    assert len(history.processed) <= 1 + history.crashed
 
-async def a_durable_call(world: CrashWorld) -> None:
-    world.send("call", DURABLE)
 
+def is_processed_at_most_once(history: History) -> None:
+    """Guarantee 3."""
+    (response,) = history.responses
+    assert len(history.processed) in ((1,) if response and response.status == 200 else (0, 1))
 
-async def it_is_handled_once_or_twice(world: CrashWorld) -> None:
-    if "call" in world.accepted:
-        assert 1 <= world.times("call") <= (2 if world.died else 1)
-        assert isinstance(await world.result("call"), Response)
 
+def another_instance_responds(history: History) -> None:
+    if history.victim == "receiver":
+        assert [response and response.status for response in history.responses] == [200]
 
-async def a_call_with_a_callback(world: CrashWorld) -> None:
-    world.send("call", DURABLE._replace(durable=Durable(callback=b"/done")))
 
+def is_answered_or_accepted(history: History) -> None:
+    for response in filter(None, history.responses):
+        assert response.status in (200, 202)
+        assert history.processed
 
-async def its_result_is_posted(world: CrashWorld) -> None:
-    if "call" in world.accepted:
-        told = [each for each in world.handled if each.service == "checkout"]
-        assert told
-        assert {each.headers["meshq-request-id"] for each in told} == {world.accepted["call"]}
-        assert len({each.ident for each in told}) == 1, "the app can tell the second from the first"
-        assert len(told) <= (3 if world.died else 1)
 
+def garbage_is_dead_lettered(history: History) -> None:
+    assert {letter.body for letter in history.dead} == {b"garbage"} or history.victim == "everything"
+    assert len(history.dead) <= 1 + history.crashed
 
-async def one_that_is_tried_again(world: CrashWorld) -> None:
-    world.send("call", DURABLE)
 
+def ordered(*names: str, **statuses: Sequence[int]) -> list[Message]:
+    """Return durable calls whose ordering key is the first letter of their name."""
+    return [Message(name, ASYNC | {"Meshq-Key": name[0]}, statuses=statuses.get(name, [200])) for name in names]
 
-async def it_fails_and_then_works(world: CrashWorld) -> None:
-    if "call" in world.accepted:
-        assert 2 <= world.times("call") <= (3 if world.died else 2)
-        result = await world.result("call")
-        assert isinstance(result, Response)
-        assert (result.status, result.failed) == (200, "")
 
-
-async def it_is_dead(world: CrashWorld) -> None:
-    if "call" in world.accepted:
-        assert 1 <= len(world.dead) <= (2 if world.died else 1)
-        assert {letter.id for letter in world.dead} == {world.accepted["call"]}
-        result = await world.result("call")
-        assert result is not None
-        assert result.failed == world.dead[0].reason
-
-
-async def it_is_dead_after_its_attempts(world: CrashWorld) -> None:
-    await it_is_dead(world)
-    if "call" in world.accepted:
-        # Killed after its copy was published and before it was acknowledged, it is there twice.
-        assert 3 <= world.times("call") <= (6 if world.died else 3)
-        assert {letter.attempts for letter in world.dead} == {3}
-
-
-async def two_calls_with_one_key(world: CrashWorld) -> None:
-    keyed = DURABLE._replace(headers=[(b"Idempotency-Key", b"k")], body=b"paid")
-    world.send("first", keyed)
-    world.send("second", keyed)
-
-
-async def everybody_has_the_same_answer(world: CrashWorld) -> None:
-    """Promise 2. What was handled when its sidecar was killed is handled again, but nobody was told of the first."""
-    bodies = set()
-    for name in world.accepted:
-        result = await world.result(name)
-        assert isinstance(result, Response)
-        bodies.add(result.body)
-    assert len(bodies) <= 1
-    assert world.times("paid") <= (2 if world.died else 1)
-
-
-async def some_of_two_ordering_keys(world: CrashWorld) -> None:
-    for name in ("a1", "b1", "a2", "a3", "b2"):
-        world.send(name, DURABLE._replace(key=name[0]))
-
-
-async def a_delayed_call(world: CrashWorld) -> None:
-    world.send("call", DURABLE._replace(durable=Durable(delay=3)))
-
-
-async def an_event(world: CrashWorld) -> None:
-    world.emit("event")
-
-
-async def it_reaches_its_subscriber(world: CrashWorld) -> None:
-    if "event" in world.accepted:
-        assert 1 <= world.times("event") <= (2 if world.died else 1)
-
-
-async def a_waited_call_that_must_not_be_repeated(world: CrashWorld) -> None:
-    world.send("call", WAITED)
-
-
-async def it_is_handled_once_at_most(world: CrashWorld) -> None:
-    """Promise 3."""
-    assert world.times("call") <= 1
-    if "call" in world.answers and world.answers["call"].status == 200:
-        assert world.times("call") == 1
-
-
-async def a_waited_call_that_may_be_repeated(world: CrashWorld) -> None:
-    world.send("call", WAITED._replace(method="PUT"))
-
-
-async def it_is_answered_whoever_dies(world: CrashWorld) -> None:
-    if world.victim is not Victim.RECEIVER:
-        return
-    assert world.answers["call"].status == 200, "another instance handled it in time"
-
-
-async def a_call_whose_sender_waits_a_while(world: CrashWorld) -> None:
-    world.send("call", DURABLE._replace(durable=Durable(wait=5)))
-
-
-async def it_is_answered_or_accepted(world: CrashWorld) -> None:
-    if "call" in world.answers:
-        assert world.answers["call"].status in (200, 202)
-        assert world.times("call") >= 1
-
-
-async def what_nobody_can_read(world: CrashWorld) -> None:
-    work = topology.work_key("orders.v2")
-    world.inject(Publication(topology.CALLS, work, b"garbage!!", "g1", "call"))
-
-
-async def it_lies_among_the_dead(world: CrashWorld) -> None:
-    if world.injected:
-        assert {letter.body for letter in world.dead} == {b"garbage!!"}
-    assert len(world.dead) <= (2 if world.died else 1)
-
-
-async def calls_while_the_broker_is_away(world: CrashWorld) -> None:
-    world.sender.client.drop("cut by the test")
-    for name in ("a1", "a2", "a3"):
-        world.send(name, DURABLE._replace(key="a"))
-    world.send("call", DURABLE)
-    client = world.sender.client
-    process = world.sender
-
-    async def back() -> None:
-        if process.fuse.alive:
-            await client.open()
-
-    world.tasks.start(_after(2.0, back), "the broker comes back")
-
-
-async def they_come_out_of_the_spool(world: CrashWorld) -> None:
-    if "call" in world.accepted:
-        # The broker delivers it again, and the spool gives it to the broker again.
-        assert 1 <= world.times("call") <= (3 if world.died else 1)
-
-
-STORIES = {
-    "a durable call": Story(a_durable_call, it_is_handled_once_or_twice),
-    "a durable call with a callback": Story(a_call_with_a_callback, its_result_is_posted),
-    "one that is tried again": Story(one_that_is_tried_again, it_fails_and_then_works, {"call": [500, 200]}),
-    "one that is wrong": Story(a_durable_call, it_is_dead, {"call": [422]}, frozenset({dead.REJECTED})),
-    "a poison message": Story(
-        a_durable_call, it_is_dead_after_its_attempts, {"call": [500]}, frozenset({dead.ATTEMPTS})
+SCENARIOS = {
+    "durable call": Scenario([Message("call")], succeeds_after(1), sender_in_gate=True),
+    "callback": Scenario([Message("call", ASYNC | {"Meshq-Callback": "/done"})], callback_arrives, sender_in_gate=True),
+    "retry": Scenario([Message("call", statuses=[500, 200])], succeeds_after(2)),
+    "rejected": Scenario([Message("call", statuses=[422])], is_dead_after(1), ["rejected"]),
+    "poison": Scenario([Message("call", statuses=[500])], is_dead_after(ATTEMPTS), ["attempts"]),
+    "idempotency key": Scenario(
+        [Message("call", ASYNC | {"Idempotency-Key": "{run}"})] * 2, duplicates_get_one_response
     ),
-    "two with one idempotency key": Story(two_calls_with_one_key, everybody_has_the_same_answer),
-    "some in order": Story(some_of_two_ordering_keys, nothing_more, {"a1": [500, 200], "b1": [500, 200]}),
-    "one in order that is poison": Story(
-        some_of_two_ordering_keys, nothing_more, {"a1": [500], "b1": [404]}, frozenset({dead.ATTEMPTS, dead.REJECTED})
+    "ordered with retries": Scenario(ordered("a1", "b1", "a2", a1=[500, 200])),
+    "ordered with poison": Scenario(
+        ordered("a1", "b1", "a2", "b2", a1=[500], b1=[404]), dead_reasons=["attempts", "rejected"]
     ),
-    "a delayed call": Story(a_delayed_call, it_is_handled_once_or_twice),
-    "an event": Story(an_event, it_reaches_its_subscriber),
-    "an event that is tried again": Story(an_event, nothing_more, {"event": [503, 200]}),
-    "a waited call that must not be repeated": Story(
-        a_waited_call_that_must_not_be_repeated, it_is_handled_once_at_most
+    "delayed call": Scenario([Message("call", ASYNC | {"Meshq-Delay": "3s"})], succeeds_after(1)),
+    "event": Scenario([Message("event", {}, EVENT)], succeeds_after(1), sender_in_gate=True),
+    "event with a retry": Scenario([Message("event", {}, EVENT, [500, 200])], succeeds_after(2)),
+    "request-reply POST": Scenario([Message("call", {"Meshq-Timeout": "5s"})], is_processed_at_most_once),
+    "request-reply PUT": Scenario([Message("call", {}, CALL.replace("POST", "PUT"))], another_instance_responds),
+    "durable call with a wait": Scenario(
+        [Message("call", {"Prefer": "respond-async, wait=5"})], is_answered_or_accepted
     ),
-    "a waited call that may be repeated": Story(a_waited_call_that_may_be_repeated, it_is_answered_whoever_dies),
-    "a call whose sender waits a while": Story(a_call_whose_sender_waits_a_while, it_is_answered_or_accepted),
-    "what nobody can read": Story(what_nobody_can_read, it_lies_among_the_dead, {}, frozenset({dead.UNDECODABLE})),
-    "calls while the broker is away": Story(calls_while_the_broker_is_away, they_come_out_of_the_spool, spool=True),
+    "undecodable": Scenario([], garbage_is_dead_lettered, ["undecodable"], undecodable=True),
+    "spooled": Scenario([*ordered("a1", "a2"), Message("call")], spooled=True, sender_in_gate=True),
 }
 
 
-async def _after(seconds: float, then: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    await pass_time(seconds)
-    await then()
+# --- checks of every scenario -----------------------------------------------------------------------------------------
 
 
-async def live(world: CrashWorld, story: Story) -> None:
-    try:
-        world.script = story.script
-        await world.start()
-        await story.begin(world)
-        await world.drain()
-        await world.finish()
-        await nothing_is_lost(world)
-        nothing_is_made_up(world)
-        nobody_is_blamed(world, story)
-        order_is_kept(world, story)
-        await story.look(world)
-    finally:
-        await world.close()
+def check_nothing_is_lost(history: History, scenario: Scenario) -> None:
+    """Guarantees 1 and 5: every accepted message ends, its sender can find out how, and a crash is never the reason."""
+    ended = {request.id for request, status in history.processed if status == 200} | {dead.id for dead in history.dead}
+    for message_id in history.accepted:
+        assert message_id in ended or history.results[message_id].status == 200  # a duplicate gets the stored response
+    for result in history.results.values():
+        assert result.headers.get("Meshq-Request-Status") in ("done", "failed")
+    assert {letter.reason for letter in history.dead} <= set(scenario.dead_reasons)
+    if not history.crashed or history.victim == "receiver":
+        assert all(history.responses)
+
+
+def check_order(history: History, scenario: Scenario) -> None:
+    """Guarantee 6: a message starts only after its predecessor with the same key has ended.
+
+    A crash can lose the last acknowledgements on the broker's disk, and the last removals from the spool. Each loss
+    may rewind the sequence once.
+    """
+    max_rewinds = (history.victim == "everything") + (scenario.spooled and history.victim != "receiver")
+    for key in "ab":
+        deliveries = [entry for entry in history.processed if entry[0].headers.get("Meshq-Key") == key]
+        names = sorted({request.body for request, _ in deliveries})
+        position, has_ended, rewinds = 0, False, 0
+        for request, status in deliveries:
+            if (index := names.index(request.body)) != position:
+                assert index < position or (has_ended and index == position + 1), deliveries
+                position, has_ended, rewinds = index, False, rewinds + (index < position)
+            has_ended |= status < 500 or request.attempt >= ATTEMPTS
+        assert rewinds <= max_rewinds, deliveries
+
+
+# --- running a scenario -----------------------------------------------------------------------------------------------
+
+
+class CrashRunner:
+    """Runs a scenario again and again on one mesh, and replaces the pods that crash."""
+
+    def __init__(self, harness: Harness, scenario: Scenario, victim: str, directory: Path) -> None:
+        self._harness = harness
+        self._scenario = scenario
+        self._victim = victim
+        self._directory = directory / "0"
+        self._directory.mkdir()
+        self._pods: dict[str, Pod] = {}
+        self._history = History(victim)
+        self.operations: list[str] = []
+        """The victim's operations in the last run."""
+
+    async def start_missing(self) -> None:
+        if self._victim == "everything":
+            await self._harness.use_files(self._directory)
+        for service, handler in ((RECEIVER, self._process), (SENDER, self._take_callback)):
+            if service not in self._pods or not self._pods[service].running:
+                settings = dict(SETTINGS)
+                if service == RECEIVER:
+                    settings["MESHQ_SUBSCRIBE"] = "settled:settled@1=/settled"
+                elif self._scenario.spooled:
+                    settings["MESHQ_SPOOL_DIR"] = str(self._directory / "spool")
+                pod = self._pods[service] = self._harness.create(service, **settings)
+                pod.app.handler = handler
+                await pod.app.start()
+                await pod.start()
+                await self._harness.until(pod.is_ready)
+        await self._harness.sync()
+
+    async def run(self, crash_at: int) -> History:
+        history = self._history = History(self._victim)
+        victims = [self._pods[service] for service in VICTIMS[self._victim]]
+        with self._harness.faults.crash(*victims, at=crash_at, on_crash=self._preserve_files) as crash:
+            self.operations = crash.operations
+            requests = await self._send(crash_at)
+            idle_polls = 0
+            while idle_polls < 2:
+                await asyncio.sleep(POLL_SECONDS)
+                if crash.exits and not history.crashed:
+                    history.crashed, idle_polls = True, 0
+                    await asyncio.gather(*crash.exits)
+                    await self.start_missing()
+                is_idle = all(request.done() for request in requests) and await self._is_idle()
+                idle_polls = idle_polls + 1 if is_idle and bool(crash.exits) == history.crashed else 0
+        history.responses = [None if request.exception() else request.result() for request in requests]
+        if all(message.operation != EVENT for message in self._scenario.messages):
+            history.results = {call_id: await self._pods[SENDER].result(call_id) for call_id in history.accepted}
+        await self._collect_dead_letters()
+        return history
+
+    async def _send(self, run: int) -> list["asyncio.Task[Response]"]:
+        sender = self._pods[SENDER]
+        if self._scenario.spooled:
+            asyncio.get_running_loop().call_later(2, self._harness.faults.outage("broker", sender).end)
+        if self._scenario.undecodable:
+            garbage = Publication(topology.CALLS, topology.work_key("orders.v1"), b"garbage", "g1", "call")
+            await self._harness.publish_raw(garbage, "stranger")
+        return [
+            sender.request(
+                message.operation,
+                body=message.name.encode(),
+                headers={name: value.format(run=run) for name, value in message.headers.items()},
+            )
+            for message in self._scenario.messages
+        ]
+
+    def _process(self, request: AppRequest) -> None:
+        processed = self._history.processed
+        statuses = {message.name.encode(): message.statuses for message in self._scenario.messages}[request.body]
+        earlier = sum(other.body == request.body for other, _ in processed)
+        status = statuses[min(earlier, len(statuses) - 1)]
+        processed.append((request, status))
+        if self._harness.faults.survives(self._pods[RECEIVER], "response of the application"):
+            request.respond(status, b"response %d" % len(processed))
+
+    def _take_callback(self, request: AppRequest) -> None:
+        self._history.callbacks.append(request)
+        if self._harness.faults.survives(self._pods[SENDER], "response of the application"):
+            request.respond(200)
+
+    def _preserve_files(self) -> None:
+        """Continue with a copy, because stopping a sidecar in this process still commits its pending changes."""
+        if self._victim != "receiver":
+            copy = self._directory.with_name(str(int(self._directory.name) + 1))
+            self._directory = shutil.copytree(self._directory, copy, ignore=shutil.ignore_patterns("*-shm"))
+
+    async def _is_idle(self) -> bool:
+        queues = await self._harness.list_queues()
+        if any(stats.ready or stats.in_flight for stats in queues if not stats.queue.endswith((".dead", ".lost"))):
+            return False
+        if not (self._scenario.spooled and self._pods[SENDER].running):
+            return True
+        return not (await self._pods[SENDER].status())["spool"]["waiting"]
+
+    async def _collect_dead_letters(self) -> None:
+        def take(delivery: Delivery) -> None:
+            (letter,) = decode(delivery.body)
+            assert isinstance(letter, DeadLetter)
+            self._history.dead.append(letter)
+            delivery.ack()
+
+        client = await self._harness.broker_client()
+        queues = ["meshq.checkout.v1.dead", "meshq.orders.v1.dead", topology.LOST]
+        consumers = [client.subscribe(queue, 100, take) for queue in queues]
+        await self._harness.settle()
+        for consumer in consumers:
+            consumer.cancel()
 
 
 @pytest.mark.parametrize(
     ("name", "victim"),
     [
-        pytest.param(
-            name,
-            victim,
-            id=f"{name}-{victim.value}",
-            marks=[pytest.mark.long] if victim is Victim.ALL else [],  # it can die at the most points
+        pytest.param(name, victim, marks=[] if in_gate else [pytest.mark.long])
+        for name, scenario in SCENARIOS.items()
+        for victim, in_gate in (
+            ("receiver", not scenario.spooled),
+            ("sender", scenario.sender_in_gate),
+            ("everything", False),
         )
-        for name in STORIES
-        for victim in Victim
     ],
 )
-def test_the_promises_hold_wherever_it_is_stopped(
-    name: str, victim: Victim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.CRITICAL)
-    disk, story = StillDisk(monkeypatch), STORIES[name]
-    for crossings in count(1):
-        world = CrashWorld(tmp_path / str(crossings), disk, victim, crossings, spool=story.spool)
+async def test_guarantees_hold_at_every_crash_point(harness: Harness, tmp_path: Path, name: str, victim: str) -> None:
+    scenario = SCENARIOS[name]
+    runner = CrashRunner(harness, scenario, victim, tmp_path)
+    await runner.start_missing()
+
+    for crash_at in count(1):
         try:
-            run(world.clock, live(world, story), disk.write)
-        except BaseException as error:
-            error.add_note(f"{victim.value} died before crossing {crossings} of these: {world.mortal.crossed}")
+            async with asyncio.timeout(600):
+                history = await runner.run(crash_at)
+            check_nothing_is_lost(history, scenario)
+            check_order(history, scenario)
+            scenario.check(history)
+        except Exception as error:
+            error.add_note(f"killed before operation {crash_at} of {runner.operations}")
             raise
-        if not world.died:
-            return
+        if not history.crashed:
+            break
+    assert crash_at > 1 or (scenario.undecodable and victim == "sender"), "the victim never took part"

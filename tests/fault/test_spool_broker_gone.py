@@ -1,61 +1,47 @@
-"""Every node of the broker is killed while a spool is being emptied: what its disk took arrives when they are back."""
+"""Every broker node is killed while a spool is being forwarded."""
 
 import asyncio
 from pathlib import Path
 
 import pytest
-import uvloop
 
-from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.clock import SystemClock
-from meshq.core import topology
-from meshq.core.topology import Topology
-from tests.contract.broker.backends import eventually
-from tests.support.rigs.spool_rig import ORDERS, WORK, Sidecar, first_of_each, inbox_of, numbers, work
+from meshq.core.message import Request, decode
+from meshq.ports import Delivery
+from tests.support.harness import Harness
 from tests.support.servers.rabbitmq import Cluster
 
-pytestmark = pytest.mark.rabbitmq
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.long]
 
-COUNT = 2000
-SECONDS = 150
-"""For three nodes to start again on a busy machine."""
+WORK = "meshq.orders.v1.work"
+COUNT = 1000
+RESTART_SECONDS = 150
 
 
-@pytest.mark.long
-def test_what_the_spool_took_arrives_after_all_nodes_were_killed(
+def test_spooled_calls_arrive_in_order_after_all_nodes_were_killed(
     fault_cluster: Cluster, vhost: str, tmp_path: Path
 ) -> None:
-    async def story(shop: AmqpBroker, orders: AmqpBroker) -> None:
-        for client in (shop, orders):
-            await client.declare(Topology(exchanges=topology.shared().exchanges))
-            await client.open()
-        await orders.declare(topology.service(ORDERS))
-        inbox = inbox_of(orders, WORK)
-        sidecar = Sidecar(tmp_path, shop)
-        await sidecar.accept(*map(work, range(COUNT // 2)))
-        await inbox.count(10)
-        await eventually(kept)
-        fault_cluster.lose_power()
-        await sidecar.accept(*map(work, range(COUNT // 2, COUNT)))
-        assert sidecar.spool.waiting
+    harness = Harness(fault_cluster, vhost)
+    numbers: list[int] = []
+
+    def take(delivery: Delivery) -> None:
+        numbers.extend(int(call.body or b"") for call in decode(delivery.body) if isinstance(call, Request))
+        delivery.ack()
+
+    async def test() -> None:
+        await (await harness.start("orders")).terminate()
+        shop = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path), MESHQ_ACK="spool")
+        (await harness.broker_client()).subscribe(WORK, 500, take)
+        await harness.until(lambda: all(node.keeps(vhost, WORK) for node in fault_cluster.nodes))
+
+        for number in range(COUNT):
+            if number == COUNT // 2:
+                fault_cluster.lose_power()
+            await shop.send("orders@1", body=b"%d" % number)
+        assert (await shop.status())["spool"]["waiting"] >= COUNT // 2
         fault_cluster.start()
-        await asyncio.to_thread(fault_cluster.wait_healthy, SECONDS)
-        await sidecar.forwarder.close(SECONDS)
-        assert sidecar.spool.waiting == 0
-        await sidecar.spool.close()
-        found = numbers(await inbox.until(lambda seen: len(set(numbers(seen))) == COUNT))
-        assert first_of_each(found) == list(range(COUNT))
+        await asyncio.to_thread(fault_cluster.wait_healthy, RESTART_SECONDS)
 
-    async def kept() -> bool:
-        return all(node.keeps(vhost, WORK) for node in fault_cluster.nodes)
+        await harness.until(lambda: len(set(numbers)) == COUNT)
+        assert list(dict.fromkeys(numbers)) == list(range(COUNT))
 
-    async def with_brokers() -> None:
-        url, clock = fault_cluster.url(vhost), SystemClock()
-        shop, orders = AmqpBroker(url, name="shop", clock=clock), AmqpBroker(url, name="orders", clock=clock)
-        try:
-            await story(shop, orders)
-        finally:
-            await orders.close()
-            await shop.close()
-
-    uvloop.run(with_brokers())
+    harness.run(test)

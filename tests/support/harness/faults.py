@@ -5,7 +5,7 @@ import inspect
 import math
 import random
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -71,12 +71,33 @@ class Fault:
         self.end()
 
 
+@dataclass(eq=False)
+class Crash:
+    """A crash that `Faults.crash` has armed. It is disarmed at the end of its `with` block."""
+
+    pods: Sequence["Pod"]
+    at: float
+    on_crash: Callable[[], object]
+    operations: list[str] = field(default_factory=list)
+    """The pods' operations so far. After the crash, the last one is the first that did not happen."""
+    exits: "list[asyncio.Task[None]]" = field(default_factory=list)
+    """Empty until the crash. Then each task ends when a pod is gone."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.at = math.inf
+
+
 class Faults:
     """Injects faults into one pod or, without `pod`, into all. Application faults are methods of App and AppRequest."""
 
     def __init__(self, harness: "Harness") -> None:
         self._harness = harness
         self._faults: list[Fault] = []
+        self._crash: Crash | None = None
+        self._crashed: set[Pod] = set()
 
     def outage(self, dependency: Dependency, pod: "Pod | None" = None, *, method: str | None = None) -> Fault:
         """Make a dependency unavailable. `method` limits a registry or store outage to one of its operations.
@@ -149,6 +170,26 @@ class Faults:
         else:
             pod.broker._reply_handler.on_unconfirmed(message_id)
 
+    def crash(self, *pods: "Pod", at: int, on_crash: Callable[[], object] = lambda: None) -> Crash:
+        """Kill the pods together, just before their operation number `at`, counted from 1.
+
+        Operations are publishes, confirms, deliveries, settlements, and both ends of store requests and disk commits.
+        `on_crash` runs at that moment, when the files are as a killed process would leave them.
+        """
+        self._crash = Crash(pods, at, on_crash)
+        return self._crash
+
+    def survives(self, pod: "Pod | None", operation: str) -> bool:
+        """Count an operation towards the armed crash, and return whether it takes place. None stands for any pod."""
+        crash = self._crash
+        if crash is not None and not crash.exits and (pod is None or pod in crash.pods):
+            crash.operations.append(operation)
+            if len(crash.operations) >= crash.at:
+                self._crashed.update(crash.pods)
+                crash.on_crash()
+                crash.exits = [self._harness.spawn(victim.kill()) for victim in crash.pods]
+        return pod not in self._crashed
+
     def stall_disk(self) -> Fault:
         """Commit nothing to any spool until the fault ends."""
         return self._add("disk", None)
@@ -212,8 +253,29 @@ class ServerProxy:
     def _check(self, method: str) -> None:
         if fault := self._faults.hit(f"{self._name} error", self._pod, method):
             raise fault.value
-        if self._faults.hit(f"{self._name} outage", self._pod, method):
+        has_crashed = self._name == "store" and not self._faults.survives(self._pod, f"store {method}")
+        if has_crashed or self._faults.hit(f"{self._name} outage", self._pod, method):
             raise (RegistryAway if self._name == "registry" else StoreAway)(f"injected {self._name} outage")
+
+
+class DeliveryProxy:
+    """A delivery that a crashed sidecar can no longer settle."""
+
+    def __init__(self, delivery: Delivery, faults: Faults, pod: "Pod") -> None:
+        self._delivery = delivery
+        self._faults = faults
+        self._pod = pod
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._delivery, name)
+
+    def ack(self) -> None:
+        if self._faults.survives(self._pod, "ack"):
+            self._delivery.ack()
+
+    def requeue(self) -> None:
+        if self._faults.survives(self._pod, "requeue"):
+            self._delivery.requeue()
 
 
 class BrokerProxy:
@@ -260,7 +322,10 @@ class BrokerProxy:
         return True
 
     def subscribe(self, queue: str, prefetch: int, on_delivery: Callable[[Delivery], None], **options: Any) -> Any:
-        def deliver(delivery: Delivery) -> None:
+        def deliver(original: Delivery) -> None:
+            if not self._faults.survives(self._pod, f"delivery from {queue}"):
+                return
+            delivery: Any = DeliveryProxy(original, self._faults, self._pod)
             if held := self._faults.hit("delivery", self._pod, queue):
                 held.on_end.append(lambda: on_delivery(delivery))
             else:
@@ -269,6 +334,8 @@ class BrokerProxy:
         return self._client.subscribe(queue, prefetch, deliver, **options)
 
     def send(self, publication: Publication) -> bool:
+        if not self._faults.survives(self._pod, f"send {publication.kind}"):
+            return False
         if self._is_denied(publication):
             return True
         if blocked := self._faults.hit("send", self._pod):
@@ -280,6 +347,9 @@ class BrokerProxy:
         return sent
 
     def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
+        if not self._faults.survives(self._pod, f"publish {publication.kind}"):
+            done(Published.AWAY)
+            return
         if self._is_denied(publication):
             done(Published.REFUSED)
             return
@@ -295,7 +365,9 @@ class BrokerProxy:
 
     def _forward(self, publication: Publication, done: Callable[[Published], None]) -> None:
         def confirm(outcome: Published) -> None:
-            if held := self._faults.hit("confirm", self._pod, publication.exchange):
+            if not self._faults.survives(self._pod, f"confirm {publication.kind}"):
+                done(Published.UNKNOWN)
+            elif held := self._faults.hit("confirm", self._pod, publication.exchange):
                 held.on_end.append(lambda: done(outcome))
             else:
                 done(outcome)
@@ -328,5 +400,7 @@ class Disk:
         if not pending or self._faults.hit("disk", None):
             return False
         for committer in pending:
+            self._faults.survives(None, "commit")
             committer._write(committer._next())
+            self._faults.survives(None, "committed")
         return True

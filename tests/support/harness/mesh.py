@@ -9,6 +9,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import pytest
@@ -239,6 +240,22 @@ class Harness:
             self._hub = EmbeddedHub(None, self.clock, **self.broker_limits)
         return self._hub
 
+    async def use_files(self, directory: Path) -> None:
+        """Replace the embedded broker and store with new ones that keep their data in `directory`, as in `meshq dev`.
+
+        No pod may be running.
+        """
+        await self._close_servers()
+        self._clients.clear()
+        self._hub = EmbeddedHub(directory / "broker.db", self.clock, **self.broker_limits)
+        self.store = EmbeddedStore(self.clock, directory / "store.db")
+
+    async def _close_servers(self) -> None:
+        if self._hub is not None:
+            await self._hub.close()
+        if isinstance(self.store, EmbeddedStore):
+            await self.store.end()
+
     def connect_broker(self, user: str) -> Broker:
         if self.rabbitmq is None:
             return self.hub.connect(user)
@@ -320,8 +337,7 @@ class Harness:
         await self.sdk_cleanup.aclose()
         await asyncio.gather(*(pod.stop() for pod in self.pods))
         await self._cleanup.aclose()
-        if self._hub is not None:
-            await self._hub.close()
+        await self._close_servers()
         self.network.close()
         await self.settle()
 
