@@ -117,6 +117,11 @@ async def test_caller_cannot_direct_results_to_another_service(harness: Harness,
     assert await harness.depth(WORK) == (0, 0)
     assert [publication.exchange for publication in orders.broker.published] == [topology.DEAD]
 
+    await publish(harness, encode(CALL._replace(answer_to=address)))
+    (await orders.app.next_request()).respond()
+    await harness.settle()
+    assert [result.key for result in published(orders, topology.REPLIES)] == ["checkout.results"]
+
 
 async def test_unauthenticated_caller_is_not_recorded_as_sender_through_retry(harness: Harness) -> None:
     orders = await harness.start("orders")
@@ -648,10 +653,14 @@ async def test_prefetched_call_is_not_started_after_connection_is_lost(harness: 
     assert (await harness.depth(WORK), orders.app.requests) == ((5, 0), running)
 
 
-async def test_duplicate_from_sender_is_not_mistaken_for_redelivery_of_running_call(harness: Harness) -> None:
+@pytest.mark.parametrize("first_is_running", [True, False], ids=["running", "waiting for confirm"])
+async def test_duplicate_from_sender_is_not_mistaken_for_redelivery(harness: Harness, first_is_running: bool) -> None:
     orders = await harness.start("orders")
     await publish(harness, encode(CALL))
     first = await orders.app.next_request()
+    confirms = harness.faults.hold_confirms(orders)
+    if not first_is_running:
+        first.respond()
     await pause(orders)
     other = await harness.start("orders")
     await publish(harness, encode(CALL))
@@ -660,11 +669,29 @@ async def test_duplicate_from_sender_is_not_mistaken_for_redelivery_of_running_c
     await other.kill()
     await resume(orders)
 
-    second = await orders.app.next_request()
+    await orders.app.next_request()
     assert await harness.depth(WORK) == (0, 2)
-    first.respond()
-    second.respond()
+    confirms.end()
+    for request in orders.app.in_flight:
+        request.respond()
     assert await harness.depth(WORK) == (0, 0)
+
+
+@pytest.mark.parametrize("change", [{"body": encode(CALL._replace(body=b"other"))}, {"reply_to": "checkout.i.1"}])
+async def test_other_message_with_id_of_running_call_is_not_mistaken_for_its_redelivery(
+    harness: Harness, change: dict[str, Any]
+) -> None:
+    orders = await harness.start("orders")
+    await publish(harness, encode(CALL))
+    await orders.app.next_request()
+
+    with harness.faults.outage("broker", orders):
+        await publish(harness, **{"body": encode(CALL), **change})
+        first, second = (await (await harness.broker_client()).peek(WORK, 2)).deliveries
+        first.ack()  # as if another instance had processed the first message, and requeued the second
+        second.requeue()
+
+    assert (await harness.depth(WORK), len(orders.app.in_flight)) == ((0, 1), 2)
 
 
 # --- batches ----------------------------------------------------------------------------------------------------------

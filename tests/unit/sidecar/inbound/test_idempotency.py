@@ -122,6 +122,15 @@ async def test_failure_frees_key_for_the_next_request(harness: Harness, status: 
     assert (await duplicate).status == 201
 
 
+async def test_freed_key_is_not_claimed_again_by_renewal(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(500)
+    await pay(checkout)
+    await asyncio.sleep(6)
+
+    assert (await pay(checkout, body=b"6 EUR")).status == 500
+
+
 async def test_retry_gets_response_of_duplicate_that_succeeded_meanwhile(harness: Harness) -> None:
     orders, checkout = await start(harness)
     sent = [await pay_durably(checkout) for _ in range(2)]
@@ -231,18 +240,23 @@ async def test_requeued_call_frees_its_claim(harness: Harness, seconds: float) -
     assert ([request.id for request in other.app.requests], len(orders.app.requests)) == ([call_id], 3)
 
 
-async def test_pause_requeues_duplicate_that_waits_for_the_first(harness: Harness) -> None:
+@pytest.mark.parametrize(("status", "processed"), [(200, False), (400, True)])
+async def test_pause_requeues_duplicate_that_waits_for_the_first(
+    harness: Harness, status: int, processed: bool
+) -> None:
     orders, checkout = await start(harness)
     _, duplicate = [await pay_durably(checkout) for _ in range(2)]
     first = await orders.app.next_request()
 
     await orders.api("POST /v1/self/pause", json={})
     assert await harness.depth(WORK) == (1, 1)
-    first.respond(400)
+    first.respond(status)
     await asyncio.sleep(2)
+    assert (await checkout.result(duplicate)).status == 202
     await orders.api("POST /v1/self/resume")
 
-    assert (await harness.depth(WORK), [request.id for request in orders.app.in_flight]) == ((0, 1), [duplicate])
+    assert await harness.depth(WORK) == (0, int(processed))
+    assert [request.id for request in orders.app.in_flight] == [duplicate] * processed
 
 
 # --- the lease of a claim ---------------------------------------------------------------------------------------------

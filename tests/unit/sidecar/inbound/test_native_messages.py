@@ -26,11 +26,11 @@ EXTERNAL = Topology(
 )
 
 
-async def start(harness: Harness, source: dict[str, str] = FROM_QUEUE, **options: Any) -> Pod:
+async def start(harness: Harness, source: dict[str, str] = FROM_QUEUE, user: str = "", **options: Any) -> Pod:
     """Start `orders` with a subscription to the external queue or exchange. `options` are keys of the subscription."""
     await (await harness.broker_client("legacy")).declare(EXTERNAL)
     subscription = {"name": "invoices", "from": source, "path": "/invoices", **options}
-    return await harness.start("orders", MESHQ_SUBSCRIBE=json.dumps([subscription]), MESHQ_RETRY="2:1s")
+    return await harness.start("orders", user=user, MESHQ_SUBSCRIBE=json.dumps([subscription]), MESHQ_RETRY="2:1s")
 
 
 async def publish(
@@ -110,9 +110,13 @@ async def test_every_attempt_uses_method_and_path_template_of_subscription(harne
     assert await harness.depth("meshq.orders.v1.on.invoices") == (0, 0)
 
 
-@pytest.mark.parametrize("source", [FROM_QUEUE, FROM_EXCHANGE])
-async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(harness: Harness, source: Any) -> None:
-    orders = await start(harness, source)
+@pytest.mark.parametrize(
+    ("source", "user"), [(FROM_QUEUE, "orders"), (FROM_QUEUE, "legacy"), (FROM_EXCHANGE, "orders")]
+)
+async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(
+    harness: Harness, source: Any, user: str
+) -> None:
+    orders = await start(harness, source, user)
     body = encode(Request("m1", "DELETE", b"/customers", [], None, "", accepted_ms=1))
     await publish(harness, body, content_type=CONTENT_TYPE)
     (await orders.app.next_request()).respond(400)

@@ -171,12 +171,14 @@ async def test_drain_requeues_results_after_two_seconds_of_store_outage(harness:
 async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(harness: Harness) -> None:
     _, checkout = await start(harness)
     first, second = [await checkout.send("orders", headers=CALLBACK) for _ in range(2)]
-    harness.faults.outage("store", checkout, method="request")  # only the result with the unproven callback needs it
+    outage = harness.faults.outage("store", checkout, method="request")  # only the unproven result needs this lookup
     await publish(harness, "orders", RESULT._replace(id=first, callback=b""), RESULT._replace(id=second))
     callback = await checkout.app.next_request()
 
     await checkout.api("POST /v1/self/drain")
     await asyncio.sleep(3)
+    outage.end()
+    await asyncio.sleep(2)
     assert await harness.depth(RESULTS) == (0, 1)
     callback.respond()
 
