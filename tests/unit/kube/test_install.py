@@ -18,7 +18,7 @@ from meshq.core.http import HttpRequest
 from meshq.gateway.kube.services import PORTS
 from meshq.kube.install import CHART, manifests
 from tests.support.documents import code_blocks
-from tests.support.servers.redis import BROKER_CONFIG
+from tests.support.servers.rabbitmq import BROKER_CONFIG
 
 BROUGHT_ALONG = {"rabbitmq": {"create": True}, "redis": {"create": True}}
 ROUTES = "routes: [{rules: [{backendRefs: [orders]}]}]"

@@ -94,3 +94,21 @@ async def test_evicted_pod_finishes_its_call_and_its_app_can_call_out_after_the_
     orders.app.stop()
     await orders.terminate()
     await harness.until(lambda: [each.target for each in billing.app.requests] == ["/last", "/last-durable"])
+
+
+async def test_request_bodies_beyond_a_quarter_of_max_memory_are_not_read(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    shop = await harness.start_client("shop", MESHQ_MAX_MEMORY="16MiB")
+    head = b"POST /v1/call/orders/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % 2**20
+    connections = [await asyncio.open_connection("127.0.0.1", shop.port) for _ in range(5)]
+    for _, writer in connections:
+        for part in (head + bytes(2**19), bytes(2**19)):  # a body that arrives in one piece has been read already
+            writer.write(part)
+            await asyncio.sleep(0.1)
+    assert len(orders.app.requests) == 4
+
+    orders.app.requests[0].respond(200)
+    await asyncio.sleep(1)
+    assert len(orders.app.requests) == 5
+    for _, writer in connections:
+        writer.transport.abort()
