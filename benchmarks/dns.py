@@ -32,7 +32,7 @@ from meshq.core.instances import Snapshot
 from meshq.dns.resolv import Zone
 from meshq.dns.responding import HEADER
 from meshq.dns.server import DnsServer
-from tests.support.rigs.dns_rig import LOOPBACK, instance, picture
+from tests.support.dns_servers import LOOPBACK, instance, picture
 
 RESULTS = Path(__file__).parent / "results"
 GOAL = 0.5

@@ -19,9 +19,9 @@ import dns.message
 import dns.rcode
 
 from tests.e2e.sidecar import namespaces
+from tests.support.dns_servers import LOOPBACK, Upstream, good
 from tests.support.processes import embedded_mesh
 from tests.support.processes.pods import PATIENCE, App, environment
-from tests.support.rigs.dns_rig import LOOPBACK, Upstream, good
 from tests.support.servers.processes import ServerProcess, wait_for
 
 CLUSTER_DNS = "127.0.0.2"

@@ -17,7 +17,7 @@ from meshq.dns.forwarding import Done, Forwarder, Question
 from meshq.dns.resolv import ClusterZone, Zone, cluster_of, read_resolv_conf, service_of
 from meshq.dns.responding import HEADER, SIZE, Responder
 from meshq.dns.server import RESULTS
-from tests.support.rigs.dns_rig import instance, picture
+from tests.support.dns_servers import instance, picture
 
 SEEN = picture(
     instance("orders", "orders-a", "2.3.1", http="10.0.0.7:8080"),
@@ -179,7 +179,7 @@ def test_what_is_captured_is_a_service_in_its_namespace(name: str) -> None:
 
 def test_the_server_lives_through_a_storm() -> None:
     """The same over a real socket, many at once."""
-    from tests.support.rigs.dns_rig import running
+    from tests.support.dns_servers import running
 
     async def run() -> None:
         async with running(SEEN) as rig:

@@ -18,7 +18,7 @@ from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import FrameReader, Hello, Pong
 from tests.data.vectors.write_link_v1 import BAD, GOOD, LENIENT, REFUSED, UNKNOWN, frame
 from tests.support.fakes.doubles import turn
-from tests.support.rigs.link_rig import HIGH, Joined, Raw, Served
+from tests.support.link_peers import HIGH, Joined, Raw, Served
 from tests.support.virtual_time import run
 
 NUMBER = st.integers(0, 2**53 - 1)

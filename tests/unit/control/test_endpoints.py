@@ -3,7 +3,7 @@
 import pytest
 
 from meshq.dns.names import http_port, ips_of
-from tests.support.rigs.dns_rig import instance
+from tests.support.dns_servers import instance
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from meshq.core.instances import EMPTY
 from meshq.dns.forwarding import MAX_KEPT, OVERHEAD, Cache, Forwarder, Question, lifetime
 from meshq.dns.responding import Responder
 from meshq.dns.server import RESULTS
-from tests.support.rigs.dns_rig import ZONE
+from tests.support.dns_servers import ZONE
 
 SOA = "ns.example. admin.example. 1 2 3 4 30"
 

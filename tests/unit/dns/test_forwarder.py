@@ -12,7 +12,7 @@ import dns.rrset
 import pytest
 
 from meshq.dns import forwarding
-from tests.support.rigs.dns_rig import (
+from tests.support.dns_servers import (
     LOOPBACK,
     PATIENCE,
     RunningDnsServer,

@@ -10,7 +10,7 @@ from dns.rdatatype import RdataType as Kind
 from meshq.core.instances import EMPTY, State
 from meshq.dns.names import MOST_RECORDS, NEGATIVE_TTL, Names
 from meshq.dns.resolv import ClusterZone, Zone
-from tests.support.rigs.dns_rig import instance, picture, rcode, texts
+from tests.support.dns_servers import instance, picture, rcode, texts
 
 ZONE = Zone("mesh", 3600, v6=True)
 SEEN = picture(

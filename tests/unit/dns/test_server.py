@@ -19,7 +19,7 @@ from meshq.dns import responding
 from meshq.dns import server as dns_server
 from meshq.dns.resolv import Zone
 from meshq.dns.server import DnsServer, system_resolv_conf
-from tests.support.rigs.dns_rig import (
+from tests.support.dns_servers import (
     LOOPBACK,
     ZONE,
     RunningDnsServer,

@@ -14,7 +14,7 @@ from meshq.link import frames as link_frames
 from meshq.link.connection import HELLO_WITHIN, PIPELINED_PINGS, STALLED, WAITING_MOST, Link
 from meshq.link.frames import MAX_BODY, FrameKind, Hello, Pong
 from tests.support.fakes.doubles import turn
-from tests.support.rigs.link_rig import GET, HIGH, Joined, Outcomes, Raw, Served, ok, pair, post
+from tests.support.link_peers import GET, HIGH, Joined, Outcomes, Raw, Served, ok, pair, post
 from tests.support.virtual_time import pass_time, run
 
 HELLO = link_frames.hello(Hello(4096))

@@ -13,7 +13,7 @@ from meshq.link.connection import Link
 from meshq.ports import Exchange, Successor
 from tests.support.fakes.doubles import turn, until
 from tests.support.http_tools import LOOPS, PATIENCE, Peer, connected, serving, within
-from tests.support.rigs.link_rig import Served, ok
+from tests.support.link_peers import Served, ok
 
 ASK = b"GET /v1/link HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: meshq-link/1\r\n\r\n"
 SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n"
