@@ -56,7 +56,7 @@ def run(cluster: Cluster, test: Callable[..., Coroutine[Any, Any, None]], *more:
         cluster.delete_vhost(vhost)
 
 
-@pytest.mark.parametrize("alarm", ALARMS)
+@pytest.mark.parametrize("alarm", ["memory", pytest.param("disk", marks=pytest.mark.long)])  # both block alike
 def test_an_alarm_blocks_publishers_at_once_and_nobody_else(node: Cluster, alarm: str) -> None:
     on, off = ALARMS[alarm]
 
