@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from dataclasses import replace
 from typing import Any
 
@@ -68,10 +67,8 @@ async def assert_away(registry: Registry, generation: int) -> None:
         registry.snapshot(),
         registry.changed(0, 90),
     ):
-        began = time.monotonic()
         with pytest.raises(RegistryAway, match=r"Redis at 127\.0\.0\.1:\d+ "):
-            await call
-        assert time.monotonic() - began < PROMPTLY
+            await asyncio.wait_for(call, PROMPTLY)  # `changed` must not block for its 90 s
 
 
 async def test_redis_killed_is_away_at_once_and_back_it_works(fault_redis: RedisServer) -> None:
@@ -113,10 +110,8 @@ async def test_a_redis_that_does_not_answer_is_away() -> None:
     port = server.sockets[0].getsockname()[1]
     registry = RedisRegistry(f"redis://127.0.0.1:{port}", "test")
     try:
-        began = time.monotonic()
         with pytest.raises(RegistryAway, match="did not answer in 2 s"):
-            await registry.snapshot()
-        assert time.monotonic() - began < PROMPTLY
+            await asyncio.wait_for(registry.snapshot(), PROMPTLY)
     finally:
         await registry.close()
         server.close()

@@ -240,10 +240,9 @@ async def test_retries_follow_what_the_mesh_says_inside_the_timeout(sdk: SdkClie
         problem = await refused(held(retry=Retry(attempts=3, first=0.01)))
         assert (problem.code, problem.status) == ("handler-failed", 500)
         assert sdk.seen.of(run) == [1, 1, 1]
-        begun = time.monotonic()
-        problem = await refused(mesh.call("orders", "POST /refuse/429", timeout=50, retry=Retry(attempts=9)))
-        assert problem.code == "sold-out"
-        assert time.monotonic() - begun < 40  # it does not wait at all: it was told 60 s, and has fewer
+        # Retry-After is 60 s, which is beyond the timeout, so the call fails without waiting.
+        call = mesh.call("orders", "POST /refuse/429", timeout=59, retry=Retry(attempts=9))
+        assert (await asyncio.wait_for(refused(call), 55)).code == "sold-out"
 
 
 async def test_one_key_is_handled_once(sdk: SdkClients, run: str) -> None:

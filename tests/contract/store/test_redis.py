@@ -64,12 +64,11 @@ async def test_redis_killed_is_away_at_once_and_comes_back_by_itself(fault_redis
     try:
         await works_again(store)
         await asyncio.to_thread(fault_redis.kill)
-        began = time.monotonic()
         for _ in range(50):
             for operation in operations(store):
-                with pytest.raises(StoreAway, match=r"Redis at 127\.0\.0\.1:\d+ "):
+                with pytest.raises(StoreAway, match=r"Redis at 127\.0\.0\.1:\d+ ") as error:
                     await operation()
-        assert time.monotonic() - began < PATIENCE, "each waited"
+                assert "did not answer" not in str(error.value), "it fails without waiting for its timeout"
         await asyncio.to_thread(fault_redis.start)
         await works_again(store)
         assert await store.cancel("orders", "back") is False
