@@ -98,7 +98,7 @@ OTHERS = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 200, "then":
         ([sent(dueAt=3_600_000)], [], "waiting", "held back until 1970-01-01T01:00:00.000Z, as its sender asked"),
         ([sent(code="overloaded")], [], "failed", "POST /a was refused: overloaded"),
         ([sent(durable=False, code="deadline")], [], "failed", "POST /a was answered with deadline"),
-        ([sent(), tried()], [LETTER], "dead", "a dead letter (rejected); `meshq dead show orders.v2 0123456789ab` shows it"),
+        ([sent(), tried()], [LETTER], "dead", "a dead letter (rejected); `meshq dead show orders.v2 0123456789ab`"),
         ([], [LETTER], "dead", "a dead letter (rejected)"),
         ([sent(), tried()], [], "done", "its dead letter of orders.v2 is gone: it was replayed or dropped"),
         ([sent(), LEFT | {"at": 1002}], [], "done", "out of the mesh's sight: it was sent on to the queue images"),
