@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.message import Fault, Request, Response, decode, encode
+from meshq.core.message import DeadLetter, Fault, Request, Response, decode, encode
 from meshq.core.names import parse_version
 from meshq.core.sizes import PACK_BYTES, groups, less, room_for_calls
 from tests.support.harness import Harness, Pod
@@ -154,3 +154,11 @@ def test_oversized_result_keeps_its_callback_and_trace() -> None:
     (fault,) = decode(less(encode(result), 1000))
     assert isinstance(fault, Fault)
     assert (fault.callback, fault.trace) == (b"/done", trace)
+
+
+def test_oversized_dead_letter_of_an_undecodable_message_keeps_its_beginning() -> None:
+    letter = DeadLetter("m1", "unsendable", "", "orders.v1.work", 0, "shop/1.0.0/a", b"garbage" * 5000)
+    (truncated,) = decode(less(encode(letter), 25_000))
+    assert isinstance(truncated, DeadLetter)
+    assert (truncated.whole, len(encode(truncated)) <= 25_000) == (35_000, True)
+    assert truncated.body.startswith(b"garbage" * 1000)

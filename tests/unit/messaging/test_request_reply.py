@@ -517,3 +517,20 @@ async def test_calls_wait_up_to_2_s_under_backpressure_and_keep_their_order(harn
 
     assert [(await call).status for call in calls] == [200] * 3
     assert [request.target for request in sent_requests(checkout)] == [b"/0", b"/1", b"/2"]
+
+
+async def test_call_is_sent_as_soon_as_a_full_broker_has_capacity(harness: Harness) -> None:
+    harness.broker_limits["max_messages"] = 2
+    orders, checkout = await start_pods(harness)
+    orders.app.respond_with(200)
+    await (await harness.start("billing")).terminate()
+    for _ in range(2):
+        await checkout.send("billing")
+    call = checkout.call("orders")
+    await asyncio.sleep(1)
+    assert not orders.app.requests
+    began = harness.now
+
+    await (await harness.broker_client()).delete("meshq.billing.v1.work")
+
+    assert ((await call).status, harness.now) == (200, began)

@@ -411,6 +411,16 @@ async def test_copy_has_the_delay_of_its_call(harness: Harness, key: Headers) ->
     assert copy.received_at == pytest.approx(original.received_at, abs=0.1)
 
 
+async def test_copy_of_a_durable_call_keeps_an_explicit_deadline(harness: Harness) -> None:
+    _, _, checkout = await start_mirror(harness)
+    deadline_ms = harness.now_ms + 5000
+
+    await checkout.send("orders", headers={"Meshq-Deadline": str(deadline_ms)})
+
+    sent = [each for publication in checkout.broker.published for each in decode(publication.body)]
+    assert [each.deadline_ms for each in sent if isinstance(each, Request)] == [deadline_ms] * 2
+
+
 async def test_durable_call_is_mirrored_only_once_it_is_accepted(harness: Harness) -> None:
     _, v2, checkout = await start_mirror(harness)
     harness.faults.fail_publishes(Published.UNROUTABLE, checkout, times=1)
