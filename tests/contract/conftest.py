@@ -15,7 +15,7 @@ import uvloop
 
 from tests.contract.broker.backends import BrokerBackend, EmbeddedBackend, RabbitBackend
 from tests.contract.registry.backends import EmbeddedRegistryBackend, RegistryBackend
-from tests.contract.registry.redis_backends import RegistryOn, StoreOn, redis_backend
+from tests.contract.registry.redis_backends import FastForwardRegistry, RegistryOn, StoreOn, redis_backend
 from tests.contract.store.backends import EmbeddedStoreBackend, StoreBackend
 from tests.support.servers.find import LONG
 from tests.support.servers.rabbitmq import Cluster
@@ -66,7 +66,9 @@ def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     if request.param == "embedded":
         yield EmbeddedRegistryBackend()
         return
-    with redis_backend(request, request.param, RegistryOn) as backend:
+    with redis_backend(
+        request, request.param, FastForwardRegistry if request.param == "redis" else RegistryOn
+    ) as backend:
         yield backend
 
 

@@ -3,17 +3,22 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, TypeVar
 
 import pytest
 import redis
 import redis.asyncio
 
+from meshq.adapters.redis.scripts import library
 from tests.contract.registry.backends import TTL_MS, RedisBackend
 from tests.contract.store.backends import RedisStoreBackend
 from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.redis_sets import RedisCluster, Sentinel
 from tests.support.users import limited
+
+
+_library = cache(library)
 
 
 class On:
@@ -38,6 +43,33 @@ class RegistryOn(On, RedisBackend):
         for server in self.servers:
             async with self.redis(server) as client:
                 await client.flushdb()
+
+
+class FastForwardRegistry(RegistryOn):
+    """Skips time instead of waiting for it: the Lua functions are reloaded with an offset to Redis's clock.
+
+    The registry takes all its times from that clock. `make test-all` runs the same tests on other servers in real time.
+    """
+
+    _READ_CLOCK = "local TIME = redis.call('TIME')"
+    _offset_ms = 0
+
+    async def advance(self, ttls: float) -> None:
+        self._offset_ms += round(ttls * TTL_MS)
+        source = _library()
+        assert self._READ_CLOCK in source
+        await self._load(
+            source.replace(self._READ_CLOCK, f"{self._READ_CLOCK} TIME[2] = TIME[2] + {self._offset_ms}000")
+        )
+
+    async def close(self) -> None:
+        await super().close()
+        if self._offset_ms:
+            await self._load(_library())
+
+    async def _load(self, source: str) -> None:
+        async with self.redis() as client:
+            await client.function_load(source, replace=True)
 
 
 class StoreOn(On, RedisStoreBackend):
