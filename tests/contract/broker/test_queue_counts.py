@@ -113,11 +113,24 @@ def backend(request: pytest.FixtureRequest) -> Iterator[CountingBackend]:
     cluster.delete_vhost(vhost)
 
 
+servers_in_extended_suite = pytest.mark.parametrize(
+    "backend",
+    [
+        "embedded",
+        *(pytest.param(name, marks=[pytest.mark.rabbitmq, pytest.mark.long]) for name in ("management", "prometheus")),
+        pytest.param("rabbitmq4", marks=pytest.mark.docker),
+    ],
+    indirect=True,
+)
+"""RabbitMQ updates its statistics only every five seconds, so `make test` waits for them in one test."""
+
+
 async def fill(client: Broker, count: int, name: str = NAME, **more: object) -> None:
     fates = await published(client, *(message(name, b"", f"m{n}", **more) for n in range(count)))
     assert fates == [CONFIRMED] * count
 
 
+@servers_in_extended_suite
 async def test_a_queue_that_was_never_used(backend: CountingBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(NAME))
@@ -157,6 +170,7 @@ async def test_what_comes_back_has_not_left(backend: CountingBackend) -> None:
     )
 
 
+@servers_in_extended_suite
 async def test_expired_messages_do_not_count_as_done(backend: CountingBackend) -> None:
     client = await backend.connect()
     await client.declare(queue(NAME))
@@ -165,6 +179,7 @@ async def test_expired_messages_do_not_count_as_done(backend: CountingBackend) -
     await backend.until(QueueStats(NAME, 0, 0, 0, done=0.0))
 
 
+@servers_in_extended_suite
 async def test_whether_only_one_consumer_gets_messages(backend: CountingBackend) -> None:
     client = await backend.connect()
     arguments = (("x-queue-type", "quorum"), ("x-single-active-consumer", True))

@@ -115,8 +115,9 @@ async def test_with_definitions_loaded_a_restricted_user_configures_nothing_of_i
 
 @pytest.mark.parametrize("by_control", [False, True], ids=["definitions", "the control API"])
 async def test_a_restricted_user_on_a_bare_virtual_host_says_what_it_lacks_until_it_is_there(
-    rabbit: Rabbit, by_control: bool
+    rabbit: Rabbit, by_control: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(broker, "RETRY_EVERY", 0.5)
     client = rabbit.as_user("orders", OWN_ONLY)
     await client.declare(shared())
     await client.open()

@@ -17,7 +17,6 @@ from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.redis_sets import RedisCluster, Sentinel
 from tests.support.users import limited
 
-
 _library = cache(library)
 
 
