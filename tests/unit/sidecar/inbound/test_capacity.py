@@ -252,7 +252,7 @@ async def test_capacity_reduction_keeps_the_messages_of_an_ordered_queue(harness
 
 
 async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harness: Harness) -> None:
-    orders, checkout = await start_fast(harness, 2)
+    orders, checkout = await start_fast(harness, 2, MESHQ_ORDERED="1")
     await fill_queues(harness, checkout, 5)
 
     await set_capacity(orders, 0)
@@ -282,6 +282,20 @@ async def test_capacity_that_is_set_during_a_pause_applies_after_it(harness: Har
     await orders.api("POST /v1/self/resume")
 
     assert (await fetched(harness), len(orders.app.requests)) == ((8 * capacity, 4 * capacity), capacity)
+
+
+async def test_call_that_is_requeued_during_its_cancellation_check_is_processed_once(harness: Harness) -> None:
+    orders, checkout = await start(harness, 2)
+    orders.app.respond_with(200)
+    with harness.faults.latency("store", 1, orders):
+        await checkout.send("orders")
+        await harness.settle()
+
+    await set_capacity(orders, 0)
+    await set_capacity(orders, 2)
+    await asyncio.sleep(2)
+
+    assert (len(orders.app.requests), await requeued(orders), await harness.depth(WORK)) == (1, 1, (0, 0))
 
 
 async def test_capacity_above_the_configured_concurrency_is_rejected(harness: Harness) -> None:

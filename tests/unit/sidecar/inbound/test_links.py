@@ -9,9 +9,11 @@ import pytest
 
 from meshq import Problem
 from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse
+from meshq.core.sizes import Unread
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import Pong
+from meshq_sidecar.inbound.links import Links
 from tests.support.harness import Harness, Pod
 
 UPGRADE = {"Connection": "keep-alive, Upgrade", "Upgrade": "Meshq-Link/1"}
@@ -97,6 +99,8 @@ async def test_link_and_each_of_its_requests_need_the_api_token(harness: Harness
     await (worker := Worker()).connect(orders, f"Meshq-Token: {TOKEN}\r\n")
     assert (await worker.send("GET /v1/self")).status == 403
     assert (await worker.send("GET /v1/self", [(b"Meshq-Token", TOKEN.encode())])).status == 200
+    with pytest.raises(Problem, match="denied"):
+        await orders.sdk(token="other").call("orders", "GET /")
 
 
 async def test_link_path_belongs_to_the_app_in_other_addressing_modes(harness: Harness) -> None:
@@ -117,6 +121,7 @@ async def test_link_path_belongs_to_the_app_in_other_addressing_modes(harness: H
     ("operation", "headers", "size", "status"),
     [
         ("GET /v1/self", [(b"Host", b"evil.example")], 0, 421),
+        ("GET /v1/self", [(b"Host", b"127.0.0.1:3600")], 0, 200),
         ("GET /v1/self", [(b"Origin", b"https://evil.example")], 0, 403),
         ("GET http://orders.mesh/x", [], 0, 400),
         ("CONNECT /", [], 0, 421),
@@ -128,7 +133,7 @@ async def test_link_path_belongs_to_the_app_in_other_addressing_modes(harness: H
         ("GET /v1/call/orders/x", [(b"A", b"b\r\nEvil: 1")], 0, 400),
         ("GET /v1/self", [], 1000, 200),
         ("GET /v1/self", [], 1001, 413),
-        ("PUT /v1/call/orders/x", [], 17 * 2**20, 413),
+        ("PUT /v1/call/orders/x", [], 4 * 2**20, 413),
     ],
 )
 async def test_request_over_a_link_is_checked_like_one_over_http(
@@ -206,6 +211,17 @@ async def test_calls_wait_in_the_queue_while_the_app_has_no_serving_link(harness
     await Worker(echo_target, serves=True).connect(orders)
     assert ((await call).body, (await orders.status())["state"]) == (b"/later", "ready")
     assert harness.now - began < 0.1, "a new link is probed immediately"
+
+
+def test_request_without_a_link_or_a_port_fails_as_refused() -> None:
+    # Not on the harness: the sidecar stops consuming when the last link ends, so only a race gets here.
+    outcomes: list[HttpResponse | Failed] = []
+
+    Links(None, 1000, lambda serves: None, Unread(2**20)).request(
+        HttpRequest(b"GET", b"/", [], None), 5, outcomes.append
+    )
+
+    assert [outcome.failure for outcome in outcomes if isinstance(outcome, Failed)] == [Failure.REFUSED]
 
 
 @pytest.mark.parametrize("closes", [False, True])

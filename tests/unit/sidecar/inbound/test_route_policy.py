@@ -199,7 +199,7 @@ async def test_native_message_is_denied_although_its_publisher_is_allowed(harnes
     await harness.start("orders", user=receiver_user)
     await harness.set_route("orders", allow=["legacy"])
 
-    await publish(harness, DURABLE, "legacy", body=b"raw", plain={"content_type": "text/plain"})
+    await publish(harness, DURABLE, "legacy", body=b"raw", message_id="order 7", plain={"content_type": "text/plain"})
 
     (letter,) = await harness.dead_letters("orders.v1")
     assert (letter["reason"], letter["sender"], letter["body"]) == ("denied", None, "raw")
