@@ -21,13 +21,24 @@ class NothingWillHappen(Exception):
     """Nothing is left to do and nothing is due, but the test waits."""
 
 
+MAX_BUSY_ITERATIONS = 50_000
+"""Time passes only while the loop is idle, so without this limit no timeout would end a livelock."""
+
+
+class LivelockError(Exception):
+    """The event loop has been busy for MAX_BUSY_ITERATIONS without any time passing."""
+
+
 class _Jumping(selectors.SelectSelector):
     def __init__(self, clock: ManualClock, idle: Callable[[], bool]) -> None:
         super().__init__()
         self._clock = clock
         self._idle = idle
+        self._busy_iterations = 0
+        self._busy_since = clock.monotonic()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self._count_iteration()
         if timeout != 0 and self._idle():
             return super().select(0)
         if timeout is None:
@@ -35,6 +46,14 @@ class _Jumping(selectors.SelectSelector):
         if timeout > 0:
             self._clock.advance(timeout)
         return super().select(0)
+
+    def _count_iteration(self) -> None:
+        now = self._clock.monotonic()
+        self._busy_iterations = self._busy_iterations + 1 if now == self._busy_since else 0
+        self._busy_since = now
+        if self._busy_iterations == MAX_BUSY_ITERATIONS:
+            self._busy_iterations = 0
+            raise LivelockError
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
