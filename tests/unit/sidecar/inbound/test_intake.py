@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from collections import deque
 from collections.abc import Iterator
 
 import pytest
@@ -29,7 +30,10 @@ def without_cycle_collector() -> Iterator[None]:
 
 async def start(harness: Harness, concurrency: int = 8) -> tuple[Pod, Pod]:
     settings = {"MESHQ_MAX_MEMORY": "16MiB", "MESHQ_APP_CONCURRENCY": str(concurrency), "MESHQ_ORDERED": "1"}
-    return await harness.start("orders", **settings), await harness.start_client("checkout")
+    orders = await harness.start("orders", **settings)
+    # If a bug made a large call circle, the record of its copies would exhaust the machine's memory.
+    orders.broker.published = deque(maxlen=0)  # type: ignore[assignment]
+    return orders, await harness.start_client("checkout")
 
 
 async def process(harness: Harness, pod: Pod, count: int) -> list[AppRequest]:

@@ -461,6 +461,17 @@ async def test_broker_outage_does_not_hide_that_another_instance_may_have_starte
     assert len(orders.app.requests) == 1
 
 
+async def test_completed_call_without_a_reply_address_is_not_repeated_after_a_broker_outage(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await publish(harness, GET)
+
+    with harness.faults.outage("broker", orders):
+        (await orders.app.next_request()).respond()
+        await harness.settle()
+
+    assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 1)
+
+
 async def test_duplicate_of_a_running_call_is_acknowledged_without_being_processed(harness: Harness) -> None:
     orders = await harness.start("orders")
     await publish(harness, GET)
