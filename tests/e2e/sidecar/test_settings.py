@@ -123,7 +123,7 @@ def test_tls_ca_rejects_servers_with_certificates_of_another_authority(
     with behind_tls("amqp://nowhere:1/", authority) as broker, behind_tls("redis://nowhere:1", authority) as registry:
         sidecar = start(MESHQ_BROKER_URL=broker, MESHQ_REGISTRY_URL=registry, **tls_settings)
         sidecar.wait(
-            lambda: all("certificate" in sidecar.checks().get(server, "") for server in ("broker", "registry")),
+            lambda: all("MESHQ_TLS_CA" in sidecar.checks().get(server, "") for server in ("broker", "registry")),
             "both certificates rejected",
         )
 

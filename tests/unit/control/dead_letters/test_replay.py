@@ -10,7 +10,7 @@ from meshq.core.errors import Code
 from meshq.core.message import Fault, Request, Response, decode, encode_dead_letter, encode_request, encode_response
 from meshq.core.routing import Route
 from meshq.core.sizes import less
-from tests.unit.core.protocol.test_dead_letters import DIED_MS, REQUEST, WORK, found, record
+from tests.support.dead_letters import DIED_MS, REQUEST, WORK, found, record
 
 NOW = DIED_MS + 60_000
 LETTER = found(encode_dead_letter(record()))

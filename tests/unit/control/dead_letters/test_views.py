@@ -10,7 +10,7 @@ from meshq.core import topology
 from meshq.core.dead import Letter
 from meshq.core.message import Request, Response, encode_dead_letter
 from meshq.core.results import make_id
-from tests.unit.core.protocol.test_dead_letters import DEAD, DIED_MS, REQUEST, WORK, found, record
+from tests.support.dead_letters import DEAD, DIED_MS, REQUEST, WORK, found, record
 
 LETTER = found(encode_dead_letter(record()))
 
