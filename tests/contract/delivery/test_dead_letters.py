@@ -122,8 +122,8 @@ async def test_dead_letter_is_shown_with_its_whole_body(harness: Harness) -> Non
 @all_brokers
 async def test_large_dead_letters_are_listed_in_part_and_the_rest_is_counted(harness: Harness) -> None:
     await start_orders(harness)
-    for start in (0, 100):  # at most 64 MiB may be unconfirmed
-        await publish(harness, *(letter(start + number, body=b"x" * 400_000) for number in range(100)))
+    for start in range(0, 200, 10):  # more at once would fill the publisher's buffer
+        await publish(harness, *(letter(start + number, body=b"x" * 400_000) for number in range(10)))
 
     response = await harness.control("GET /v1/dead/orders.v1?limit=200")
 

@@ -74,13 +74,13 @@ async def test_changed_subscription_keeps_its_queue_and_gets_only_the_new_event(
 async def test_deleted_subscription_is_removed_from_the_broker(harness: Harness, mode: str, queue: str) -> None:
     shop = await start_subscriber(harness, subscription("other", event="a.b"))
     assert (await shop.api(f"PUT {URL}", json=subscription(mode=mode))).status == 201
-    assert await has_queue(harness, queue)
+    assert await shop.broker.stats([queue])  # a broadcast queue is visible only to its own connection
 
     assert (await shop.api(f"DELETE {URL}")).status == 204
 
     assert (await shop.request(f"GET {URL}")).status == 404
     assert (await shop.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
-    assert not await has_queue(harness, queue)
+    assert not await shop.broker.stats([queue])
     assert await has_queue(harness, "meshq.shop.v1.dead")
     assert [item["name"] for item in (await shop.request("GET /v1/subscriptions")).json()] == ["other"]
 
