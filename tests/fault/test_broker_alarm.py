@@ -190,7 +190,9 @@ def test_a_queue_that_goes_without_a_word_is_missed(node: Cluster, monkeypatch: 
         forget = (
             f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"{vhost}">>, queue, <<"{ORDERS}">>)), '
             "ok = ra:force_delete_server(quorum_queues, amqqueue:get_pid(Q)), "
-            'rabbit_amqqueue:internal_delete(amqqueue:get_name(Q), <<"test">>).'
+            # RabbitMQ 3.10 takes the queue's name, RabbitMQ 4 its record.
+            'try rabbit_amqqueue:internal_delete(amqqueue:get_name(Q), <<"test">>) '
+            'catch error:function_clause -> rabbit_amqqueue:internal_delete(Q, <<"test">>) end.'
         )
         await asyncio.to_thread(node.nodes[0].ctl, "eval", forget)
 
