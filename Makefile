@@ -33,7 +33,7 @@ check: $(ready)  ## Check lint, formatting, types and layering
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
-	@$(pytest) -q tests/repo/test_layering.py
+	@$(pytest) -q tests/repo/test_layering.py tests/typing
 
 lint: $(ready)  ## Run ruff and apply its fixes
 	@$(bin)/ruff check --fix .
@@ -49,7 +49,7 @@ clean:  ## Remove .venv, caches and build output
 
 # JOBS workers share one RabbitMQ. The slowest directories come first.
 side-by-side = $(pytest) -n $(or $(JOBS),4) --dist loadfile --no-loadscope-reorder --one-rabbitmq --durations=15 --durations-min=0.5 \
-	tests/fault tests/e2e tests/contract tests/typing tests/property tests/repo tests/unit
+	tests/fault tests/e2e tests/contract tests/property tests/repo tests/unit
 
 test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
 	@$(side-by-side) $(ARGS)
@@ -59,11 +59,11 @@ test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and 
 test-all: $(ready) need-all-test-tools need-browser  ## Run the extended suite: clusters, chaos, browser, containers, Kubernetes
 	@$(bin)/python -m tests.support.servers.kubernetes || echo "make: continuing without the Kubernetes tests"
 	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
-	@MESHQ_TEST_LONG=1 $(side-by-side) -m "(long or docker or kubernetes) and not browser" $(ARGS)
+	@MESHQ_TEST_LONG=1 $(side-by-side) tests/typing -m "(long or docker or kubernetes) and not browser" $(ARGS)
 
 unit: $(ready)  ## Run the tests that need no servers
 	@$(prepare) node
-	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo tests/typing $(ARGS)
+	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo $(ARGS)
 
 contract:  ## Run the contract suites on every adapter, including their extended tests
 e2e:  ## Run the end-to-end tests, including the extended ones

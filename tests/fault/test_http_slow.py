@@ -29,7 +29,7 @@ from tests.support.http_tools import (
 HEAD = b"POST / HTTP/1.1\r\nHost: localhost\r\n"
 
 
-@pytest.fixture(params=LOOPS.values(), ids=LOOPS.keys())
+@pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 

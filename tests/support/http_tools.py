@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
+import pytest
 import uvloop
 
 from meshq.adapters.http.connection import Connection, Http2
@@ -13,7 +14,8 @@ from meshq.core.http import HttpResponse, header
 from meshq.core.sizes import Memory, Unread
 from meshq.ports import Exchange, HttpHandler
 
-LOOPS: dict[str, Callable[..., Any]] = {"asyncio": asyncio.run, "uvloop": uvloop.run}
+LOOPS = [pytest.param(uvloop.run, id="uvloop"), pytest.param(asyncio.run, id="asyncio", marks=pytest.mark.long)]
+"""The sidecar runs on uvloop. In `make test`, the harness covers asyncio's own event loop."""
 T = TypeVar("T")
 PATIENCE = 60.0
 """Seconds after which a test that waits for something has failed."""

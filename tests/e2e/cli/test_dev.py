@@ -228,6 +228,7 @@ def test_on_a_real_broker(tmp_path: Path, broker_url: str, redis_url: str, rabbi
 
 
 @pytest.mark.rabbitmq
+@pytest.mark.long  # an unusual combination of servers
 def test_the_embedded_registry_goes_with_a_real_broker(tmp_path: Path, broker_url: str, rabbitmq: Any) -> None:
     first = free_ports()
     write_mesh(tmp_path / "mesh", echo("alpha", first), echo("beta", first + 10), broker=broker_url)

@@ -26,6 +26,7 @@ def post(url: str, path: str, document: Any) -> Any:
 # --- in frameworks ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long  # test_mounted.py covers the same integration
 def test_a_fastapi_app_serves_people_and_the_mesh_on_one_event_loop(tmp_path: Path) -> None:
     with running_example("fastapi", tmp_path / "examples") as example:
         people, mesh = example.ports["boxoffice"], example.sidecars["seats"]
@@ -52,6 +53,7 @@ def test_a_fastapi_app_serves_people_and_the_mesh_on_one_event_loop(tmp_path: Pa
     assert "Traceback" not in example.dev.text
 
 
+@pytest.mark.long  # test_mounted.py covers the same integration
 def test_a_flask_app_calls_the_mesh_and_has_handlers_for_it(tmp_path: Path) -> None:
     with running_example("flask", tmp_path / "examples") as example:
         people, mesh = example.ports["guestbook"], example.sidecars["words"]
@@ -99,6 +101,7 @@ def ordered(shop: Example, item: str) -> int:
     return int(answer.body["ordered"].get(item, 0))
 
 
+@pytest.mark.long  # the tests below call the same shop
 def test_every_call_of_the_mixed_shop_ends_as_expected(tmp_path: Path) -> None:
     with running_example("shop-sdk", tmp_path / "examples") as example:
         wait_for(

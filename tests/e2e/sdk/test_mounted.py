@@ -34,7 +34,12 @@ class Mounted(NamedTuple):
     own_sidecar: str
 
 
-@pytest.fixture(params=SERVERS.values(), ids=SERVERS)
+@pytest.fixture(
+    params=[
+        pytest.param(server, id=name, marks=[pytest.mark.long] if name == "gunicorn" else [])  # forking covers more
+        for name, server in SERVERS.items()
+    ]
+)
 def mounted(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mounted]:
     with running_mounted(tmp_path / "mesh", *request.param) as found:
         yield found

@@ -18,7 +18,8 @@ from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
 VERSION = "0.10.4"
-WAYS = [Way.PATH, Way.HOST, Way.PROXY, Way.PORT]
+WAYS = [Way.PATH, Way.PROXY, *(pytest.param(way, marks=pytest.mark.long) for way in (Way.HOST, Way.PORT))]
+"""The last two share their code with the proxy mode, except for reading the address."""
 
 
 class HttpbinPorts(NamedTuple):

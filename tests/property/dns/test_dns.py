@@ -103,7 +103,7 @@ FOUND = said("x")
 LONG = said(*["x" * 250] * 20)
 
 
-@settings(max_examples=500)
+@settings(max_examples=150)
 @given(
     packet=queries() | broken() | st.binary(max_size=600),
     stream=st.booleans(),

@@ -5,7 +5,7 @@ from random import Random
 from typing import Any
 
 import yaml
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshq.kube.inject import TEMPLATES, inject, uninject
@@ -130,6 +130,7 @@ def commented(text: str) -> str:
     return "\n".join(lines) + "\n"
 
 
+@settings(max_examples=settings().max_examples // 3)  # each example parses several manifests
 @given(st.integers(0, 2**64), st.booleans())
 def test_in_and_out(seed: int, native: bool) -> None:
     text, found = Author(seed).manifest()

@@ -13,7 +13,7 @@ from meshq.control.retiring import LEFT, UNKNOWN, Retirement, Retiring, ServiceM
 from meshq.core import topology
 from meshq.core.instances import Load, State
 from meshq.core.topology import Topology
-from meshq.ports import Broker, QueueStats
+from meshq.ports import Broker, BrokerState, QueueStats
 from tests.support.control import (
     declare,
     existing_queues,
@@ -22,7 +22,6 @@ from tests.support.control import (
     publish,
     register,
 )
-from tests.support.fakes.broker import ToldBroker
 from tests.support.harness import Harness
 from tests.support.registries import EmbeddedRegistryHub
 
@@ -185,11 +184,11 @@ async def test_what_is_not_known_is_not_nothing(harness: Harness) -> None:
     assert set((await get_service(harness, "orders")).majors) == {1, 2}
 
 
-class Reluctant(ToldBroker):
+class Reluctant:
     """A broker that deletes nothing; `silent`: of these queues it says nothing, as after a time-out."""
 
     def __init__(self, silent: Collection[str]) -> None:
-        super().__init__()
+        self.state = BrokerState(publishing=True, consuming=True, fault="")
         self._silent: Collection[str] = ()
         self._later = silent
 

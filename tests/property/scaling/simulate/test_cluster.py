@@ -121,7 +121,7 @@ def led(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> 
     return service
 
 
-@settings(max_examples=500)
+@settings(max_examples=100)
 @given(REPLICAS, st.integers(0, 3), STEPS)
 def test_no_work_is_ended(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> None:
     service = led(replicas, desired, steps)

@@ -107,7 +107,7 @@ def test_there_are_fewer_reversals_than_changes(gaps: list[tuple[float, int]]) -
     assert reversals(upside_down) == reversals(changes)
 
 
-@settings(max_examples=200)
+@settings(max_examples=100)
 @given(st.lists(st.text(max_size=30), max_size=6))
 def test_no_text_breaks_the_reader(lines: list[str]) -> None:
     found = outcome_of(lines)

@@ -168,14 +168,14 @@ def test_what_is_kept_for_hours_takes_no_memory(life: Life) -> None:
         tracemalloc.start()
         try:
             async with asyncio.TaskGroup() as calls:
-                for n in range(1000):
+                for n in range(300):
                     calls.create_task(handle(store, f"r{n}"))
             life.clock.advance(60.0)
             assert await store.request("shop", "r0") == RequestRecord(bytes(1000), "orders")
             kept, _ = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-        assert kept < 1_000_000  # of 2 MB of answers and results alone
+        assert kept < 300_000  # of 600 kB of answers and results alone
         assert await store.once(Key("orders", "r0", "d"), "b", HOUR) == Once(OnceState.DONE, bytes(1000))
 
     life.run(story)

@@ -20,7 +20,7 @@ MOST = 4
 GET = HttpRequest(b"GET", b"/", [(b"Host", b"app")], None)
 
 
-@pytest.fixture(params=LOOPS.values(), ids=LOOPS.keys())
+@pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 

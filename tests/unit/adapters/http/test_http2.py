@@ -816,7 +816,7 @@ def test_a_client_that_says_goodbye_gets_its_answers() -> None:
 # --- over sockets -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=LOOPS.values(), ids=LOOPS.keys())
+@pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 

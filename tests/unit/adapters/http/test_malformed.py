@@ -13,7 +13,7 @@ from tests.support.http_tools import LOOPS, connected, echo, serving
 GOOD = b"POST /good HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nok"
 
 
-@pytest.fixture(params=LOOPS.values(), ids=LOOPS.keys())
+@pytest.fixture(params=LOOPS)
 def run(request):
     return request.param
 

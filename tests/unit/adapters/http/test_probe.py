@@ -13,7 +13,7 @@ from meshq.ports import Exchange
 from tests.support.http_tools import LOOPS, Handler, serving, within
 
 
-@pytest.fixture(params=LOOPS.values(), ids=LOOPS.keys())
+@pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 

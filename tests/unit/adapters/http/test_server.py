@@ -35,7 +35,7 @@ from tests.support.http_tools import (
 HOST = b"Host: localhost\r\n"
 
 
-@pytest.fixture(params=LOOPS.values(), ids=LOOPS.keys())
+@pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return request.param  # type: ignore[no-any-return]
 
