@@ -238,6 +238,9 @@ async def test_structured_event_is_delivered_in_binary_mode(harness: Harness) ->
     assert (request.body, request.headers["ce-id"], request.headers["Meshq-Key"]) == (b"\0\1\2", "1", "k")
     assert "Content-Type" not in request.headers
 
+    await shop.publish(EVENT, headers={"ce-partitionkey": "k", "Meshq-Key": "explicit"})
+    assert (await received(harness, 2, shop))[1].headers["Meshq-Key"] == "explicit"
+
 
 # --- batches ----------------------------------------------------------------------------------------------------------
 

@@ -114,6 +114,25 @@ async def test_nacked_batch_is_resent_even_if_its_first_caller_has_disconnected(
     assert sorted(batches(checkout)[21:]) == [["/1"], ["/2"]]
 
 
+async def test_call_is_left_out_of_its_batch_if_its_caller_disconnects_first(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    orders.app.handler = None
+    checkout.call("orders", "GET /pending")  # under load, a batch stays open for another iteration
+    await harness.settle()
+    writers = [(await asyncio.open_connection("127.0.0.1", checkout.port))[1] for _ in range(3)]
+
+    for number, writer in enumerate(writers):
+        writer.write(b"GET /v1/call/orders/%d HTTP/1.1\r\nHost: localhost\r\n\r\n" % number)
+    await asyncio.sleep(0)
+    writers[0].transport.abort()
+    await harness.settle()
+
+    assert batches(checkout) == [["/pending"], ["/1", "/2"]]
+    assert await checkout.metric("meshq_outbound_requests_total", code="hung-up") == 1
+    for writer in writers:
+        writer.close()
+
+
 async def test_batch_that_the_broker_does_not_accept_is_sent_later(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 

@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from meshq.adapters.clock import ManualClock
 from meshq.adapters.spool.file import SpoolFile
 from meshq.core.topology import partition_of
 from meshq.messaging import handover
-from meshq.ports import Published
+from meshq.ports import Publication, Published
 from tests.support.harness import Harness, Pod
 
 SINK = json.dumps([{"event": "orders.placed", "to": {"exchange": "shop", "key": "placed"}}])
@@ -254,6 +255,17 @@ async def test_native_event_is_retried_with_its_remaining_time_until_its_deadlin
         attempt.complete(outcome)
 
     assert ((await request).error, hold.held) == (error, [])
+    assert (await request).json()["retryable"] == (error != "deadline")
+
+
+@pytest.mark.parametrize(("left_ms", "expiration_ms"), [(1, 1), (0, None)])
+def test_native_message_is_not_sent_at_its_deadline(left_ms: int, expiration_ms: int | None) -> None:
+    clock = ManualClock()
+    publication = Publication("", "paid", b"", "m1", "event", plain={}, deadline_ms=clock.mesh_ms() + left_ms)
+
+    sent = handover.expiring(publication, clock)
+
+    assert (sent and sent.expiration_ms) == expiration_ms
 
 
 async def test_native_event_to_a_missing_queue_gets_404(harness: Harness) -> None:
@@ -315,6 +327,46 @@ async def test_message_without_a_confirm_is_spooled_once_after_10_s(
     assert (await call).status == 202
     await asyncio.sleep(1)
     assert await spooled(checkout) == 1
+
+
+@pytest.mark.parametrize("kind", ["call", "event"])
+async def test_message_whose_confirm_never_arrives_is_accepted_by_the_spool(
+    harness: Harness, tmp_path: Path, kind: str
+) -> None:
+    _, checkout = await start_pods(harness, tmp_path)
+    harness.faults.hold_publishes(checkout)
+    began = harness.now
+
+    response = await (start_call(checkout) if kind == "call" else checkout.publish("paid"))
+
+    assert (response.status, harness.now - began, await spooled(checkout)) == (202, pytest.approx(10, abs=0.11), 1)
+    trace = await harness.control(f"GET /v1/trace/{response.json()['id']}")
+    assert "spooled" in [step["step"] for step in trace.json()["steps"]]
+
+
+async def test_rejected_message_is_written_once_to_a_slow_spool(harness: Harness, tmp_path: Path) -> None:
+    _, checkout = await start_pods(harness, tmp_path)
+    harness.faults.fail_publishes(Published.REFUSED, checkout)
+
+    with harness.faults.stall_disk():
+        call = start_call(checkout)
+        await asyncio.sleep(7)
+    await asyncio.sleep(0.5)
+
+    assert ((await call).status, await spooled(checkout)) == (202, 1)
+
+
+async def test_late_confirm_does_not_duplicate_the_next_message_of_its_key(harness: Harness, tmp_path: Path) -> None:
+    _, checkout = await start_pods(harness, tmp_path)
+
+    with harness.faults.stall_disk():
+        with harness.faults.hold_confirms(checkout):
+            _, second = (start_call(checkout, key="a") for _ in range(2))
+            await asyncio.sleep(11)  # both are on their way to the disk
+        await asyncio.sleep(1)
+    await asyncio.sleep(1)
+
+    assert [sent.message_id for sent in checkout.broker.published].count((await second).json()["id"]) == 1
 
 
 async def test_confirm_during_the_spool_write_accepts_the_message(harness: Harness, tmp_path: Path) -> None:

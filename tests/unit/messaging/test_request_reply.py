@@ -1,15 +1,21 @@
 """Request-reply calls at the caller's sidecar: deadlines, limits, reply authentication and broker outages."""
 
 import asyncio
+from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from meshq.core import topology
+from meshq.core.call import MAX_METHOD
 from meshq.core.errors import Code
+from meshq.core.instances import Instance, State
 from meshq.core.message import Fault, Request, Response, decode, encode
+from meshq.core.names import parse_version
 from meshq.messaging import waited
 from meshq.ports import Publication
+from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}
@@ -66,6 +72,24 @@ async def test_call_starts_a_trace_unless_it_continues_one(harness: Harness, hea
         traces.append((await orders.app.next_request()).headers["traceparent"])
 
     assert (traces[0] != traces[1], traces[2]) == (True, parent)
+
+
+async def test_calls_and_events_start_and_end_their_spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    parent = (b"traceparent", f"00-{'1' * 32}-{'2' * 16}-01".encode())
+    spans = Mock(close=AsyncMock())
+    spans.call = lambda call, call_id: call._replace(headers=[*call.headers, parent], needs_trace=False)
+    spans.publish = lambda headers, event_id, topic: [*headers, parent]
+    (await harness.start("orders")).app.respond_with(201)
+    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, spans=spans))
+    checkout = await harness.start_client("checkout")
+
+    responses = [await checkout.call("orders"), await checkout.publish("paid")]
+
+    call_id, event_id = (response.headers["Meshq-Message-Id"] for response in responses)
+    ended = [each.args for each in spans.sent.call_args_list]
+    assert ended == [(call_id, "orders.v1", "201"), (event_id, "paid.v1", "no-subscriber")]
+    traces = [[field for field in sent.headers if field[0] == parent[0]] for sent in sent_requests(checkout)]
+    assert traces == [[parent], [parent]]
 
 
 async def test_head_response_keeps_its_content_length(harness: Harness) -> None:
@@ -171,6 +195,19 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
     assert [request.attempt for request in orders.app.requests] == [1]
 
 
+async def test_call_that_waits_for_a_queue_is_dropped_when_its_client_disconnects(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    await harness.registry.register(Instance("orders", "a", parse_version("1.0.0"), (1,), State.STARTING))
+    await harness.sync()
+    call = checkout.call("orders@1")
+    await asyncio.sleep(0.15)
+
+    call.cancel()
+    await asyncio.sleep(1)
+
+    assert len(checkout.broker.published) == 2
+
+
 # --- deadlines --------------------------------------------------------------------------------------------------------
 
 
@@ -257,6 +294,28 @@ async def test_bytes_of_pending_calls_are_bounded(harness: Harness, monkeypatch:
     request.respond()
     await first
     assert (await checkout.call("orders", "POST /", body=bytes(6000))).status == 200
+
+
+async def test_load_shedding_rejects_only_calls_that_would_time_out_in_the_queue(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
+    checkout._sidecar.caller.waited.allow(100, 2**20)  # only the gateway enables load shedding
+    orders.app.respond_with(200, after=0.1)
+    calls = [checkout.call("orders") for _ in range(35)]
+    for _ in range(2):  # the rate is known after two periods of ten responses
+        await asyncio.sleep(1.15)
+        calls.append(checkout.call("orders", headers={"Meshq-Timeout": "3s"}))
+
+    response = await checkout.call("orders", headers={"Meshq-Timeout": "1s"})
+
+    assert (response.error, response.headers["Retry-After"]) == ("overloaded", "1")
+    assert {(await call).status for call in calls} == {200}
+
+
+async def test_call_with_an_overlong_method_gets_400(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+
+    assert (await checkout.call("orders", f"{'A' * (MAX_METHOD + 1)} /")).status == 400
+    assert not checkout.broker.published
 
 
 async def test_call_larger_than_the_broker_limit_gets_413(harness: Harness) -> None:
@@ -501,6 +560,17 @@ async def test_held_call_is_not_sent_after_its_deadline_or_a_client_disconnect(h
 
     assert (response.error, checkout.broker.published) == ("deadline", [])
     assert "injected broker outage" in response.json()["detail"]
+
+
+async def test_held_call_is_not_sent_if_mesh_time_has_jumped_to_its_deadline(harness: Harness) -> None:
+    _, checkout = await start_pods(harness)
+
+    with harness.faults.outage("broker", checkout):
+        call = checkout.call("orders", headers={"Meshq-Timeout": "1s"})
+        await harness.settle()
+        harness.clock.learn(harness.now_ms + 1000)
+
+    assert ((await call).error, checkout.broker.published) == ("deadline", [])
 
 
 async def test_calls_wait_up_to_2_s_under_backpressure_and_keep_their_order(harness: Harness) -> None:

@@ -44,6 +44,20 @@ async def test_nested_call_inherits_neither_respond_async_nor_the_ordering_key(
     assert (response.status, response.body) == (200, b"tea")
 
 
+async def test_nested_call_keeps_the_headers_that_the_app_has_set_itself(harness: Harness) -> None:
+    orders, received = await start(harness, {})
+    deadlines = [str(harness.now_ms + 1000 * seconds) for seconds in (5, 6, 7)]
+    call, durable, event = (received | {"meshq-deadline": deadline} for deadline in deadlines)
+
+    await orders.call("orders", "POST /ordered", headers=call | {"meshq-key": "own"})
+    await orders.send("orders", "POST /durable", headers=durable)
+    await orders.publish("paid", headers=event)
+    await harness.settle()
+
+    assert [request.headers.get("Meshq-Deadline") for request in orders.app.requests[1:]] == deadlines
+    assert orders.app.requests[1].headers["Meshq-Key"] == "own"
+
+
 async def test_stored_response_is_separate_for_each_principal(harness: Harness) -> None:
     orders = await harness.start("orders")
     orders.app.handler = lambda request: request.respond(200, request.headers["Authorization"].encode())

@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
+from meshq.adapters.spool.disk import DiskSpool
 from meshq.core import topology
 from meshq.core.message import DeadLetter, Request, decode
 from meshq.ports import Publication, Published
 from meshq_sidecar.outbound import spooling
 from tests.support.harness import Harness, Pod
 from tests.support.harness.faults import Fault
+from tests.support.spools import appended
 
 CONFIRMED, REFUSED, UNKNOWN, UNROUTABLE = (
     Published.CONFIRMED,
@@ -198,6 +200,20 @@ async def test_messages_with_one_ordering_key_are_forwarded_one_at_a_time(
     assert await unconfirmed(harness, hold) == "a1 other none1 none2"
     await complete(harness, hold, CONFIRMED if kind == "call" else UNROUTABLE)
     assert await unconfirmed(harness, hold) == "other none1 none2 a2 last"
+
+
+async def test_undecodable_message_of_an_earlier_process_is_forwarded(
+    harness: Harness, start: Start, tmp_path: Path
+) -> None:
+    """A newer version of the sidecar may have written it, so its ordering key is unknown."""
+    spool = DiskSpool(tmp_path, 2**20)
+    await appended(spool, Publication(topology.EVENTS, "paid.v1.0", b"garbage", "m1", "event"))
+    await spool.close()
+
+    checkout = await start()
+
+    assert [publication.body for publication in checkout.broker.published] == [b"garbage"]
+    assert await spool_status(checkout) == (0, "ok")
 
 
 @pytest.mark.parametrize(

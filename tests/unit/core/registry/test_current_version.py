@@ -1,0 +1,105 @@
+"""The current major version of a service, and the versions that share its unversioned calls."""
+
+import pytest
+
+from meshq.core.current import current_major, highest, record_due, record_of_call, shares
+from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
+from meshq.core.names import parse_version
+from meshq.core.routing import Route, route
+from meshq.core.selectors import parse_address
+
+V1 = Current(7, 1, "a")
+ASLEEP = V1._replace(asleep=True)
+
+
+def service(instances: str, current: Current | None) -> ServiceRecord:
+    """Return a service with the majors 1 to 3. An instance is written as `<major>:<state>:<workload>`."""
+    majors = {major: parse_version(f"{major}.0.0") for major in (1, 2, 3)}
+    parts = (each.split(":") for each in instances.split())
+    records = tuple(
+        Instance("orders", f"i{number}", majors[int(major)], (int(major),), State(state), workload=workload)
+        for number, (major, state, workload) in enumerate(parts)
+    )
+    return ServiceRecord("orders", majors, records, current)
+
+
+@pytest.mark.parametrize(
+    ("instances", "record", "chosen", "current", "weights"),
+    [
+        ("1:ready:a 2:ready:b", None, None, 2, {2: 1}),
+        ("1:ready:a 2:ready:b", V1, None, 1, {1: 1}),
+        ("1:ready: 2:ready:", Current(7, 1), None, 1, {1: 1}),
+        ("1:ready:a 2:ready:b", Current(7, 9), None, 2, {2: 1}),
+        # An operator's choice.
+        ("1:ready:a 2:ready:b", V1, 2, 2, {2: 1}),
+        ("1:ready:a 2:ready:b", V1, 9, 1, {1: 1}),
+        ("1:ready:a 2:ready:a", V1, 1, 1, {1: 1}),
+        ("1:ready:a 2:ready:b", V1._replace(chosen=True), None, 2, {2: 1}),
+        # A rolling update of one workload.
+        ("1:ready:a 2:ready:a 2:ready:a 3:ready:b", V1, None, 1, {1: 1, 2: 2}),
+        ("2:ready:a 3:ready:b", V1, None, 2, {2: 1}),
+        ("2:ready:b 3:ready:c", V1, None, 3, {3: 1}),
+        # The current version has no ready instance.
+        ("1:starting:a 2:ready:b", V1, None, 1, {1: 1}),
+        ("1:paused:a 1:down:a 2:ready:b", V1, None, 1, {1: 1}),
+        ("1:unhealthy:a 1:draining:a 2:ready:b", V1, None, 1, {1: 1}),
+        ("1:suspect:a 2:ready:b", V1, None, 1, {2: 1}),
+        ("1:draining:a 2:ready:b", V1, None, 1, {2: 1}),
+        ("1:down:a 2:ready:b", V1, None, 1, {2: 1}),
+        ("1:down:a", V1, None, 1, {1: 1}),
+        # Scaled to zero.
+        ("2:ready:b", ASLEEP, None, 1, {1: 1}),
+        ("2:starting:a 3:ready:b", ASLEEP, None, 1, {1: 1}),
+        ("2:ready:", ASLEEP._replace(workload=""), None, 1, {1: 1}),
+        ("2:ready:a", ASLEEP, None, 2, {2: 1}),
+        ("2:ready:b", ASLEEP, 3, 3, {2: 1}),
+        ("2:ready:b", V1, 1, 1, {2: 1}),
+        ("2:ready:b", None, 1, 1, {2: 1}),
+    ],
+)
+def test_current_version_and_weights(
+    instances: str, record: Current | None, chosen: int | None, current: int, weights: dict[int, int]
+) -> None:
+    orders = service(instances, record)
+
+    assert (current_major(orders, chosen), shares(orders, chosen)) == (current, weights)
+
+
+@pytest.mark.parametrize(
+    ("instances", "major"),
+    [("1:ready: 2:suspect:", 1), ("1:suspect: 2:starting:", 1), ("1:starting: 2:down:", 1), ("1:down:", 3)],
+)
+def test_highest_version_prefers_ready_then_suspect_then_present_instances(instances: str, major: int) -> None:
+    assert highest(service(instances, None)) == major
+
+
+@pytest.mark.parametrize(
+    ("instances", "record", "chosen", "due"),
+    [
+        ("1:ready:a", None, None, None),
+        ("1:ready:a", Current(7, 9), None, None),
+        ("1:ready:a", V1, None, None),
+        ("", ASLEEP, None, None),
+        ("1:ready:b", V1, None, Current(8, 1, "b")),
+        ("2:ready:b", V1, None, Current(8, 2, "b")),
+        ("1:ready:a", V1, 1, Current(8, 1, "a", chosen=True)),
+        ("1:ready:a", None, 1, Current(1, 1, "a", chosen=True)),
+        ("1:ready:a", Current(7, 9), 1, Current(8, 1, "a", chosen=True)),
+    ],
+)
+def test_record_is_replaced_only_if_it_is_out_of_date(
+    instances: str, record: Current | None, chosen: int | None, due: Current | None
+) -> None:
+    assert record_due(service(instances, record), chosen) == due
+
+
+def test_first_call_creates_the_record_unless_an_operator_has_chosen() -> None:
+    orders = service("1:ready:a 2:ready:b", None)
+
+    assert (record_of_call(orders, None, 1), record_of_call(orders, 2, 1)) == (Current(1, 1, "a"), None)
+
+
+def test_call_that_bypasses_a_draining_current_version_activates_it() -> None:
+    snapshot = Snapshot(1, {"orders": service("1:draining:a 2:ready:b", V1)})
+
+    assert route(parse_address("orders"), snapshot) == Route("orders.v2", "", wakes="orders.v1")
