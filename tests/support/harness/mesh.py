@@ -88,6 +88,8 @@ class Harness:
         """What meshq has logged at level INFO and above."""
         self.exceptions: list[BaseException] = []
         """Unhandled exceptions. A test that expects one removes it."""
+        self.jitter = 0.0
+        """The random number, from 0 to 1, that lengthens every retry delay by up to a fifth."""
         self.broker_limits: dict[str, int] = {}
         """Limits of the embedded broker, such as `max_messages` or `max_message`. Set them before the first pod."""
         self.control_options: dict[str, Any] = {}

@@ -43,7 +43,7 @@ class Pod:
             self.registry,  # type: ignore[arg-type]
             self.store,  # type: ignore[arg-type]
             harness.clock,
-            chance=lambda: 0.0,  # no jitter in retry delays
+            chance=lambda: harness.jitter,
         )
 
     def __repr__(self) -> str:
