@@ -24,11 +24,16 @@ def pause(waited_ms: int) -> int:
 
 def envelope(delivery: Delivery, ident: str, why: str, since_ms: int, now_ms: int, identity: str) -> Publication:
     """The message that brings the delivery back to its queue. `since_ms` is when it was first found unreadable."""
+    key = topology.delay_key(pause(now_ms - since_ms), delivery.queue)
+    body = wrap(delivery, ident, since_ms, why, identity)
+    return Publication(topology.DELAY, key, body, ident, "later", delivery.reply_to, None, delivery.priority)
+
+
+def wrap(delivery: Delivery, ident: str, since_ms: int, why: str = "", identity: str = "") -> bytes:
+    """The record that holds the delivery's body and names its sender. `unwrap` restores both."""
     user = delivery.user_id if is_id(delivery.user_id) else ""  # no service has a longer name
     letter = DeadLetter(ident, REASON, why, delivery.queue, since_ms, identity, delivery.body, sender=user[:63])
-    key = topology.delay_key(pause(now_ms - since_ms), delivery.queue)
-    body = encode_dead_letter(letter)
-    return Publication(topology.DELAY, key, body, ident, "later", delivery.reply_to, None, delivery.priority)
+    return encode_dead_letter(letter)
 
 
 def unwrap(delivery: Delivery) -> int | None:

@@ -25,6 +25,7 @@ from meshq.core.subscriptions import Existing, Start, Subscription
 from meshq.core.units import show_timestamp
 from meshq.ports import Broker, Clock, Delivery, Publication, Published, RegistryAway, Store, StoreAway
 from meshq.tasks import happens, in_time
+from meshq_sidecar.inbound.later import wrap
 from meshq_sidecar.inbound.received import as_request
 
 logger = logging.getLogger(__name__)
@@ -187,17 +188,17 @@ def _offset(delivery: Delivery, following: int) -> int:
 
 def _own(delivery: Delivery, ident: str, event_topic: str, now_ms: int, began_ms: int) -> bytes:
     """The body of the copy. It records the sender that the broker proved, because the broker will name this service as
-    the copy's sender. Messages in a stream of clients without meshq are never read as mesh records. An unreadable
-    message is copied unchanged; the queue's consumer reports it."""
+    the copy's sender. Messages in a stream of clients without meshq are never read as mesh records. Anything but
+    a single request travels in an envelope: copied unchanged, it could name any sender, and would be believed."""
     try:
         if not event_topic or delivery.content_type != CONTENT_TYPE:
             request = as_request(delivery)._replace(id=ident, accepted_ms=now_ms, event=event_topic)
             return encode_request(request._replace(replay_ms=began_ms))
         messages = decode(delivery.body)
     except DecodeError:
-        return delivery.body
+        return wrap(delivery, ident, now_ms)
     if len(messages) != 1 or not isinstance(messages[0], Request):
-        return delivery.body
+        return wrap(delivery, ident, now_ms)
     request = messages[0]
     proved = delivery.user_id if delivery.user_id == request.caller else ""
     return encode_request(request._replace(proved_caller=proved, replay_ms=began_ms))

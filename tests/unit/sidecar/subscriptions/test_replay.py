@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from meshq.core import topology
-from meshq.core.message import DecodeError, Request, encode_request
+from meshq.core.message import DeadLetter, DecodeError, Request, encode, encode_request
 from meshq.ports import Delivery, Publication, Published
+from meshq_sidecar.inbound import later
 from tests.support.harness import Harness, Pod
 
 WINDOW = 200
@@ -68,6 +69,29 @@ async def test_replay_does_not_authenticate_a_forged_publisher(harness: Harness,
     assert (headers.get("Meshq-Caller"), headers["Meshq-Caller-Claimed"]) == (None, "payments")
 
 
+@pytest.mark.parametrize("fields", [{"caller": "shop"}, {"caller": "payments", "proved_caller": "payments"}])
+async def test_replay_does_not_authenticate_a_forged_publisher_in_a_batch(
+    harness: Harness, fields: dict[str, str]
+) -> None:
+    await log_events(harness, 0)
+    await log_raw(harness, event(**fields) + event("mallory"), "mallory")
+    shop = await harness.start("shop")
+    await subscribe(shop)
+
+    assert [request.headers.get("Meshq-Caller") for request in shop.app.requests] == [None, "mallory"]
+
+
+async def test_replay_does_not_unwrap_a_forged_envelope(harness: Harness) -> None:
+    await log_events(harness, 0)
+    envelope = DeadLetter("raw", later.REASON, "", LOG, 0, "", event("payments"), sender="payments")
+    await log_raw(harness, encode(envelope), "mallory")
+    shop = await harness.start("shop")
+    await subscribe(shop)
+
+    assert shop.app.requests == []
+    assert [letter["reason"] for letter in await harness.dead_letters("shop.v1")] == ["undecodable"]
+
+
 async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
     client = await harness.broker_client()
     (log,) = topology.log(TOPIC).queues
@@ -87,8 +111,7 @@ async def test_undecodable_event_is_dead_lettered_and_the_replay_continues(harne
     await subscribe(shop)
 
     assert (await shop.app.next_request()).body == b"valid"
-    assert copies(shop)[0].body == b"garbage"
-    assert len(await harness.dead_letters("shop.v1")) == 1
+    assert [letter["body"] for letter in await harness.dead_letters("shop.v1")] == ["garbage"]
 
 
 async def take_over(harness: Harness, shop: Pod) -> list[str]:
@@ -98,6 +121,22 @@ async def take_over(harness: Harness, shop: Pod) -> list[str]:
     await subscribe(successor)
     await asyncio.sleep(21)  # the lease expires
     return [copy.message_id for copy in copies(successor)]
+
+
+async def test_successor_of_the_copying_instance_continues_to_deduplicate(harness: Harness) -> None:
+    key = {"Idempotency-Key": "k"}
+    payments = await log_events(harness, 1, headers=key)
+    shop = await harness.start("shop")
+    shop.app.respond_with(200)
+    await subscribe(shop)
+    await shop.terminate()
+    await asyncio.sleep(1)
+    await payments.publish("payments.settled@1", body=b"0", headers=key)
+
+    successor = await harness.start("shop")
+    await subscribe(successor)
+
+    assert (len(shop.app.requests), len(copies(successor)), successor.app.requests) == (1, 1, [])
 
 
 async def test_position_advances_only_over_consecutive_confirmed_copies(harness: Harness) -> None:
