@@ -21,6 +21,7 @@ from meshq.core.delivery import (
     before_call,
     before_work,
     expired,
+    left_by,
     safe_to_repeat,
     settle_call,
     settle_work,
@@ -225,6 +226,7 @@ def test_who_was_cut_off_with_others_burns_no_attempt_the_first_time() -> None:
     spared = settle_work(SENT, broken, RETRY, 0.0, NOW_MS, cut_off=True)
     assert spared == Again(SENT._replace(broke=1), 1)
     assert isinstance(spared, Again)
+    assert settle_work(SENT, broken, RetryPolicy(2, (1.0,)), 0.0, NOW_MS, cut_off=True) == spared
     for attempt in range(1, 5):
         again = settle_work(spared.request._replace(attempt=attempt), broken, RETRY, 0.0, NOW_MS, cut_off=True)
         assert isinstance(again, Again)
@@ -286,6 +288,43 @@ def test_jitter_adds_a_fifth_at_most_and_takes_nothing(jitter: float, attempt: i
     assert int(delay + 0.5) <= again.delay <= int(delay * 1.2 + 0.5)
 
 
+@pytest.mark.parametrize(("jitter", "delay"), [(0.0, 100), (0.5, 110), (1.0, 120)])
+@pytest.mark.parametrize("outcome", [HttpResponse(500, []), Failed(Failure.BROKEN, "why")])
+@pytest.mark.parametrize("cut_off", [False, True])
+def test_jitter_lengthens_delay(outcome: HttpResponse | Failed, cut_off: bool, jitter: float, delay: int) -> None:
+    again = settle_work(SENT, outcome, RetryPolicy(2, (100.0,)), jitter, NOW_MS, cut_off)
+    assert isinstance(again, Again)
+    assert again.delay == delay
+
+
+@pytest.mark.parametrize(
+    ("status", "value", "state"),
+    [(503, "new", "new"), (409, "new", "new"), (503, "", "old"), (503, "a b", "old"), (409, "x" * 4097, "old")],
+    ids=["replaced", "retries a 4xx", "empty", "invalid", "too long"],
+)
+def test_meshq_again_requests_a_retry_and_replaces_its_state_if_valid(status: int, value: str, state: str) -> None:
+    response = HttpResponse(status, [(b"Meshq-Again", value.encode())])
+    again = settle_work(SENT._replace(again="old"), response, RETRY, 0.0, NOW_MS)
+    assert again == Again(SENT._replace(attempt=2, again=state), 1)
+
+
+def test_meshq_again_no_prevents_a_retry_and_is_no_state() -> None:
+    response = HttpResponse(503, [(b"Meshq-Again", b"no")])
+    buried = settled(response)
+    assert isinstance(buried, Bury)
+    assert (buried.reason, left_by(response)) == (dead.REJECTED, "")
+
+
+def test_meshq_again_does_not_retry_a_success_or_the_last_attempt() -> None:
+    headers = [(b"Meshq-Again", b"state")]
+    assert isinstance(settled(HttpResponse(200, headers)), Done)
+    assert isinstance(settled(HttpResponse(409, headers), RETRY.attempts), Bury)
+
+
+def test_retry_after_with_a_non_ascii_digit_is_ignored() -> None:
+    assert settled(HttpResponse(503, [(b"Retry-After", b"\xb2")])) == Again(SENT._replace(attempt=2), 1)
+
+
 def date(seconds: int) -> str:
     """As HTTP writes a time, so many seconds from now."""
     return format_datetime(datetime.fromtimestamp(NOW_MS // 1000 + seconds, UTC), usegmt=True)
@@ -304,6 +343,7 @@ def date(seconds: int) -> str:
         (date(-500), 0),
         (date(40 * 86_400), MAX_RETRY_AFTER),
         (format_datetime(datetime.fromtimestamp(NOW_MS // 1000 + 60, UTC).replace(tzinfo=None)), 60),
+        ("Wed, 15 Nov 2023 00:16:00 +0200", 60),
         ("Sunday, 06-Nov-94 08:49:37 GMT", 0),
     ],
 )

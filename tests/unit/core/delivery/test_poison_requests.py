@@ -75,6 +75,14 @@ def test_an_app_that_answers_nobody_gets_all() -> None:
     assert (crashers.keeps_out(CRASH, 0.0), crashers.suspicion(CRASH)) == ("", 9)
 
 
+def test_only_old_crashes_are_forgotten() -> None:
+    crashers = crashed(1)
+    crashers.broke(OTHER, 1, 1.0)
+    crashers.broke(CRASH, 1, 100.0)
+    assert crashers.any(REMEMBERED + 2)
+    assert (crashers.suspicion(OTHER), crashers.suspicion(CRASH)) == (0, 2)
+
+
 def test_it_is_forgotten_after_a_while_and_beyond_a_bound() -> None:
     crashers = crashed(1)
     for number in range(MOST_KNOWN):

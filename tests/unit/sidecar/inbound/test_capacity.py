@@ -251,6 +251,20 @@ async def test_capacity_reduction_keeps_the_messages_of_an_ordered_queue(harness
     assert [request.id for request in orders.app.requests] == ids
 
 
+async def test_capacity_reduction_neither_requeues_nor_counts_calls_with_an_ordering_key(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 4, MESHQ_ORDERED="1")
+    calls = []
+    for headers in [{}] * 4 + [{"Meshq-Key": "first"}] + [{}] * 6 + [{"Meshq-Key": "last"}]:
+        calls.append(checkout.call("orders", "POST /", headers=headers))
+        await harness.settle()
+
+    await set_capacity(orders, 2)
+
+    assert await requeued(orders) == 2, "the new prefetch is 8, and 10 calls have no key"
+    respond_to_all(orders)
+    assert [(await call).status for call in calls] == [200] * 12
+
+
 async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 2, MESHQ_ORDERED="1")
     await fill_queues(harness, checkout, 5)

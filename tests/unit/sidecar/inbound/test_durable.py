@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 from datetime import datetime
+from email.utils import formatdate
 from itertools import pairwise
 from typing import Any
 
@@ -251,6 +252,19 @@ async def test_retry_after_sets_delay_and_pending_status_reports_next_attempt(ha
     assert [record.levelname for record in harness.logs if call_id in record.getMessage()] == ["WARNING"]
     await orders.app.next_request()
     assert delays(orders.app.requests) == [17]
+
+
+async def test_jitter_lengthens_retry_delay_but_not_a_retry_after_date(harness: Harness) -> None:
+    harness.jitter = 1.0
+    orders, checkout = await start(harness, MESHQ_RETRY="3:10s")
+    await checkout.send("orders")
+
+    (await orders.app.next_request()).respond(503)
+    second = await orders.app.next_request()
+    second.respond(503, headers={"Retry-After": formatdate(round(harness.now_ms / 1000) + 7, usegmt=True)})
+    await orders.app.next_request()
+
+    assert delays(orders.app.requests) == [12, 7]
 
 
 @pytest.mark.parametrize(("failure", "expected_delays"), [("reset", [1, 5]), ("timeout", [8, 12])])
@@ -557,6 +571,23 @@ async def test_pause_during_cancellation_check_starts_nothing(harness: Harness) 
     await asyncio.sleep(2)
 
     assert (await harness.depth(WORK), orders.app.requests) == ((1, 0), [])
+
+
+async def test_call_requeued_during_cancellation_check_does_not_block_the_others(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_ORDERED="1", MESHQ_APP_CONCURRENCY="4")
+    orders.app.respond_with(200)
+    with harness.faults.hold_deliveries(orders):  # so that one check covers all calls
+        sent = await send_many(checkout, 4) + await send_many(checkout, 1, headers={"Meshq-Key": "a"})
+        await harness.settle()
+        latency = harness.faults.latency("store", 1, orders)
+    await harness.settle()
+    latency.end()
+
+    await orders.api("PATCH /v1/self", json={"capacity": 1})
+    await asyncio.sleep(2)
+
+    assert await orders.metric("meshq_given_back_total") == 3
+    assert sorted(ids(orders.app.requests)) == sorted(sent)
 
 
 async def test_delivery_in_transit_at_pause_is_requeued(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

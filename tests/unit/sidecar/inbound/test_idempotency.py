@@ -294,6 +294,36 @@ async def test_long_request_keeps_its_claim_through_a_store_outage(harness: Harn
     assert (other.app.requests, (await checkout.result(duplicate)).status) == ([], 201)
 
 
+async def test_every_claim_is_renewed_also_after_an_idle_period(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await pay_durably(checkout, "POST /earlier")
+    (await orders.app.next_request()).respond()
+    await asyncio.sleep(6)
+
+    for operation in ("POST /a", "POST /b") * 2:
+        await pay_durably(checkout, operation)
+    await asyncio.sleep(25)
+
+    assert [request.target for request in orders.app.in_flight] == ["/a", "/b"]
+
+
+async def test_claim_that_was_taken_over_is_not_renewed_any_more(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await pay_durably(checkout)
+    await orders.app.next_request()
+    other = await switch_instance(harness, orders)
+    other.app.respond_with(500, after=6)
+    with harness.faults.outage("store", orders):
+        duplicate = pay(checkout)
+        await harness.until(lambda: other.app.requests)
+
+    await duplicate
+    await asyncio.sleep(6)
+
+    other.app.respond_with(200)
+    assert (await pay(checkout, body=b"6 EUR")).status == 200
+
+
 async def test_request_reply_duplicate_waits_for_one_lease_and_durable_duplicate_for_longer(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pay_durably(checkout)
@@ -373,18 +403,20 @@ async def test_claim_whose_confirmation_was_lost_is_freed_after_outage(harness: 
     assert harness.now - began < 1
 
 
-async def test_number_of_unconfirmed_claims_to_free_is_limited(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("outage", "freed"), [(33, 3), (36, 0)])
+async def test_unconfirmed_claims_to_free_are_limited_in_number_and_by_their_lease(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
     monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_DOUBTFUL", 3)
-    orders, checkout = await start(harness)
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")
     with harness.faults.outage("store", orders):
         await asyncio.gather(*(pay(checkout) for _ in range(5)))
+        await asyncio.sleep(outage)
         orders.store.calls.clear()
 
     await asyncio.sleep(2)
 
-    assert orders.store.calls.count("free") == 3
+    assert orders.store.calls.count("free") == freed
 
 
 @pytest.mark.parametrize(("outage", "processed"), [(33, 1), (37, 2)])
@@ -423,6 +455,20 @@ async def test_shutdown_waits_one_second_to_store_a_response(harness: Harness, o
 
     (await harness.start("orders")).app.respond_with(200)
     assert (await pay(checkout)).status == (201 if stored else 200)
+
+
+async def test_durable_call_is_delayed_after_unexpected_store_error_without_counting_an_attempt(
+    harness: Harness,
+) -> None:
+    orders, checkout = await start(harness, MESHQ_RETRY="1")
+    error, began = RuntimeError("a bug in the store"), harness.now
+    with harness.faults.raise_error("store", "once", error):
+        await pay_durably(checkout)
+        assert await harness.depth(WORK) == (0, 0)
+
+    request = await orders.app.next_request()
+    assert (request.attempt, round(request.received_at - began)) == (1, 5)
+    harness.exceptions.remove(error)
 
 
 @pytest.mark.parametrize(("method", "status"), [("once", 503), ("done", 200)])

@@ -128,6 +128,15 @@ async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(
     assert [(each.method, each.target, each.body) for each in orders.app.requests] == [("POST", "/invoices", body)] * 2
 
 
+async def test_envelope_is_unwrapped_and_message_without_one_is_dead_lettered(harness: Harness) -> None:
+    orders = await start(harness, unwrap={"body": "message"})
+    await publish(harness, b'{"message": {"sum": 1}}')
+    await publish(harness, b"<order/>", id="m2")
+
+    assert [(each["id"], each["reason"]) for each in await harness.dead_letters("orders.v1")] == [("m2", "undecodable")]
+    assert [request.json() for request in orders.app.requests] == [{"sum": 1}]
+
+
 async def test_message_of_external_queue_is_requeued_there_only_once(harness: Harness) -> None:
     """The delivery limit of an external queue is unknown."""
     orders = await start(harness)
@@ -140,6 +149,20 @@ async def test_message_of_external_queue_is_requeued_there_only_once(harness: Ha
         assert [await harness.depth(queue) for queue in ("invoices", "meshq.orders.v1.on.invoices")] == depths
         await orders.api("POST /v1/self/resume")
         await harness.settle()
+
+
+async def test_redelivery_in_transit_at_pause_is_not_requeued_to_external_queue(harness: Harness) -> None:
+    orders = await start(harness)
+    await orders.api("POST /v1/self/pause", json={})
+    await publish(harness)
+    await harness.faults.crash_consumer("invoices")
+
+    with harness.faults.hold_deliveries(orders):
+        await orders.api("POST /v1/self/resume")
+        assert await harness.depth("invoices") == (0, 1)
+        await orders.api("POST /v1/self/pause", json={})
+
+    assert [await harness.depth(queue) for queue in ("invoices", "meshq.orders.v1.on.invoices")] == [(0, 0), (1, 0)]
 
 
 async def test_identical_ordered_messages_each_start_at_first_attempt_after_reconnect(harness: Harness) -> None:
@@ -289,6 +312,17 @@ async def test_waiting_client_gets_502_if_its_message_is_dead_lettered(harness: 
 
     assert (await harness.depth("invoices"), await harness.depth("berlin")) == ((0, 0), (1, 0))
     assert [reply.plain["headers"]["http-status"] for reply in native_publications(orders)] == [502]
+
+
+async def test_message_is_acknowledged_after_its_external_dead_letter_and_its_502(harness: Harness) -> None:
+    orders = await start(harness, path="/{type}", deadLetters={"queue": "rejected"})
+    confirms = harness.faults.hold_confirms(orders).on_end
+    await publish(harness, reply_to="berlin")
+    assert [await harness.depth(queue) for queue in ("rejected", "berlin")] == [(1, 0), (1, 0)]
+
+    for unacknowledged in (1, 0):
+        confirms.pop()()
+        assert await harness.depth("invoices") == (0, unacknowledged)
 
 
 async def test_clients_with_identical_messages_get_their_own_replies_after_reconnect(harness: Harness) -> None:

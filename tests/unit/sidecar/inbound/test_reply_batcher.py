@@ -140,6 +140,17 @@ async def test_replies_of_the_last_second_before_an_outage_are_resent_once_and_f
     assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 4)
 
 
+async def test_each_outage_resends_a_recent_reply_once(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(200, bytes(3 * 2**20))  # over the limit for resending if each send counted
+    await checkout.call("orders")
+
+    for sent in (2, 3, 4):
+        harness.faults.outage("broker", orders).end()
+        await harness.settle()
+        assert len(batches(orders)) == sent
+
+
 async def test_at_most_8_mib_of_replies_are_resent(harness: Harness) -> None:
     orders, checkout = await start(harness)
     orders.app.respond_with(200, bytes(8 * 2**20 // 3))

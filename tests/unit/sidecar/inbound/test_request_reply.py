@@ -228,6 +228,19 @@ async def test_retried_call_keeps_its_remaining_time_without_synchronised_clocks
     assert [request.target for request in orders.app.requests] == ["/retried", "/slow"]
 
 
+@pytest.mark.parametrize("synchronised", [True, False])
+async def test_absolute_deadline_counts_only_if_the_receivers_clock_is_synchronised(
+    harness: Harness, synchronised: bool
+) -> None:
+    orders = await harness.start("orders")
+    harness.faults.outage("registry")
+    harness.clock.synchronised = synchronised  # type: ignore[misc]
+
+    await publish(harness, GET._replace(deadline_ms=harness.now_ms - 1, left_ms=5000))
+
+    assert len(orders.app.requests) == (0 if synchronised else 1)
+
+
 async def test_call_that_fails_after_its_deadline_is_not_retried(harness: Harness) -> None:
     orders, checkout = await start(harness)
     call = checkout.call("orders", headers={"Meshq-Timeout": "1s"})
@@ -648,6 +661,14 @@ async def test_undecodable_message_is_dead_lettered(
     assert [decode(dead.body)[0].body for dead in published(orders, "dead")] == [body]  # type: ignore[union-attr]
     assert await orders.metric("meshq_dead_lettered_total", reason="undecodable") == 1
     assert await harness.depth(QUEUE) == (0, 0)
+
+
+async def test_undecodable_message_is_dropped_if_the_service_has_no_dead_letter_queue(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_DURABLE="0")
+
+    await publish(harness, GET, body=b"")
+
+    assert (await harness.depth(QUEUE), orders.broker.published) == ((0, 0), [])
 
 
 async def test_call_in_a_newer_wire_version_fails_as_retryable(harness: Harness) -> None:

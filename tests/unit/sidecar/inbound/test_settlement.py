@@ -82,6 +82,8 @@ async def test_failed_publish_is_retried_and_message_stays_unacknowledged(
     failures = [Published.REFUSED, Published.UNKNOWN, Published.AWAY, Published.FULL]
     if exchange != topology.REPLIES:
         failures.append(Published.UNROUTABLE)
+    if exchange == topology.DEAD:
+        failures.append(Published.TOO_LARGE)  # although it cannot be shortened
     faults = [harness.faults.fail_publishes(failure, orders, exchange=exchange, times=1) for failure in failures]
     call_id = await checkout.send("orders")
 
