@@ -4,6 +4,8 @@ import pytest
 
 from meshq.control.access import Access
 from meshq.control.tokens import Tokens, parse_secrets
+from meshq.core.errors import Refused
+from meshq.core.http import HttpRequest
 from tests.support.control import (
     SECRET,
     register,
@@ -199,3 +201,51 @@ async def test_with_a_readers_token_looking_needs_it_and_it_changes_nothing(harn
         assert (await harness.control(f"{method} {path}", headers={"Meshq-Token": "readers"})).status == 403
     for path in ("/", "/dashboard/app.js", "/openapi.json"):
         assert (await harness.control(f"GET {path}", csrf=False)).status == 200
+
+
+def is_allowed(access: Access, operation: str, headers: dict[str, str]) -> bool:
+    method, target = operation.encode().split()
+    try:
+        access.check(HttpRequest(method, target, [(k.encode(), v.encode()) for k, v in headers.items()], None))
+    except Refused:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["dead/orders.v1/drop", "logs/paid", "routes/orders", "instances/a/pause", "retire/a@1", "subscriptions/a/b", "gc"],
+)
+def test_change_on_loopback_needs_the_csrf_header(path: str) -> None:
+    for method in ("POST", "DELETE"):
+        attempts = [{"Meshq-Api": "1"}, {}, {"Meshq-Api": "0"}, {"Content-Type": "application/json"}]
+        allowed = [is_allowed(Access("mesh"), f"{method} /v1/{path}", headers) for headers in attempts]
+        assert allowed == [True, False, False, False]
+
+
+@pytest.mark.parametrize(
+    ("access", "operation", "headers"),
+    [
+        (BEYOND, "GET /v1/trace/m1", {}),
+        (BEYOND, "GET http://localhost/v1/dead", {}),
+        (BEYOND, "GET /v1/services", {"Origin": "ftp://control.shop"}),
+        (Access("mesh", read_token="readers"), "GET /v1/services", {}),
+        (Access("mesh", read_token="readers"), "GET /v1/services/orders/instances/a", {}),
+        (Access("mesh", read_token="readers"), "POST /v1/services", {}),
+    ],
+)
+def test_request_is_denied(access: Access, operation: str, headers: dict[str, str]) -> None:
+    assert not is_allowed(access, operation, headers)
+
+
+def test_everybody_is_an_operator_only_without_an_operator_token() -> None:
+    anonymous, operator = (HttpRequest(b"GET", b"/", each, None) for each in ([], [(b"Meshq-Token", b"operators")]))
+    assert Access("mesh").is_operator(anonymous)
+    assert (GUARDED.is_operator(anonymous), GUARDED.is_operator(operator)) == (False, True)
+
+
+def test_first_secret_makes_the_tokens_and_only_a_whole_token_is_accepted() -> None:
+    tokens = Tokens("shop", [SECRET, "an older secret ..."])
+    token = tokens.make("orders")
+    assert token == Tokens("shop", [SECRET]).make("orders") != Tokens("shop", ["an older secret ..."]).make("orders")
+    assert [tokens.is_good("orders", each.encode()) for each in (token, token[:-1], "")] == [True, False, False]

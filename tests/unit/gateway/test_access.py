@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from base64 import b64encode
 from collections.abc import Mapping
 from hashlib import sha256
@@ -321,3 +322,60 @@ routes:
     assert found is not None
     assert found.rule.guard is not None
     assert found.rule.guard.admit([(b"X-Forwarded-User", b"acme"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
+
+
+def test_published_keys_are_renewed_every_five_minutes_and_soon_after_an_unknown_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, file = ManualClock(), tmp_path / "jwks.json"
+    old, new = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    write_keys(file, k1=old)
+    monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: file.open("rb"))
+    guards = AccessGuards(clock.monotonic)
+    rules = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
+    known = guards.make(AccessRules.model_validate({"tokens": rules}), "shop", Path())
+
+    def statuses_after(seconds: float, *tokens: bytes) -> list[int]:
+        assert known is not None
+        clock.advance(seconds)
+        for keys in guards.due:
+            keys.renew()
+        return [status(known.admit([(b"Authorization", b"Bearer " + each)], "::1")) for each in tokens]
+
+    assert statuses_after(0, token(old), token(old, iss=None), token(old, exp=time.time() - 60)) == [200, 401, 401]
+    write_keys(file, k1=old, k2=new)
+    assert statuses_after(4, token(new, "k2")) == [401]
+    assert statuses_after(1.1, token(new, "k2")) == [200]
+    write_keys(file, k2=new)
+    assert statuses_after(299, token(old)) == [200]
+    assert statuses_after(1.1, token(old)) == [401]
+    file.unlink()
+    assert statuses_after(301, token(new, "k2")) == [200], "a failed renewal keeps the keys"
+
+
+def test_owner_of_a_result_is_the_subject_at_its_issuer(tmp_path: Path) -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    write_keys(tmp_path / "jwks.json", k1=key)
+
+    def owner(issuer: str, **claims: object) -> object:
+        rate = {"requests": 9, "per": "1m", "claim": "tenant"}
+        rules = AccessRules.model_validate({"tokens": {"issuer": issuer, "jwks": "jwks.json"}, "rate": rate})
+        known = AccessGuards(lambda: Time.now).make(rules, "shop", tmp_path)
+        assert known is not None
+        return known.owner([(b"Authorization", b"Bearer " + token(key, iss=issuer, tenant="t1", **claims))])
+
+    ann = owner("https://a.example/")
+    assert isinstance(ann, str)
+    assert ann == owner("https://a.example/", roles=["c"])
+    assert ann not in (owner("https://a.example/", sub="bob"), owner("https://b.example/"))
+
+
+def test_token_cannot_inject_headers_and_needs_the_bearer_scheme(tmp_path: Path) -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    write_keys(tmp_path / "jwks.json", k1=key)
+    rules = {"issuer": "https://login.example/", "jwks": "jwks.json", "claims": {"sub": "X-User"}}
+    known = AccessGuards(lambda: Time.now).make(AccessRules.model_validate({"tokens": rules}), "shop", tmp_path)
+    assert known is not None
+    bearer = (b"Authorization", b"Bearer " + token(key, sub="ann\r\nX-Admin: 1"))
+    assert known.admit([(b"X-Forwarded-User", b"root"), bearer], "::1") == [bearer]
+    assert status(known.admit([(b"Authorization", b"Basic " + token(key))], "::1")) == 401

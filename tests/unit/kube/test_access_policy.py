@@ -2,6 +2,7 @@
 
 import json
 import re
+from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -11,6 +12,8 @@ from typer.testing import CliRunner
 from meshq.cli.main import app
 from meshq.control.app import read_settings
 from meshq.core.definitions import differences, user
+from meshq.core.rights import mesh_rules, service_rules
+from meshq.core.topology import REPLIES
 from meshq.kube.access import MeshAccess, Passwords, for_topology_operator, in_cluster, on_broker, on_redis, parse
 from meshq.settings import BadSettings
 from tests.support.kube_schema import faults
@@ -83,7 +86,9 @@ def test_pods_reach_broker_registry_and_names_alone() -> None:
         [6379, 26379],
         [53, 53],
     ]
-    assert all(rule["to"] for rule in spec["egress"])
+    dns = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
+    assert [rule["to"] for rule in spec["egress"]] == [FILE["network"]["broker"], FILE["network"]["registry"], dns]
+    assert spec["policyTypes"] == ["Egress"]
 
 
 def test_kubernetes_knows_every_field() -> None:
@@ -218,3 +223,37 @@ def test_render_says_what_it_needs() -> None:
         elsewhere = render("--for", "topology-operator", broker=broker)
         assert (elsewhere.exit_code, elsewhere.stdout) == (64, "")
         assert "broker: name the Service of a RabbitmqCluster" in elsewhere.stderr
+
+
+def test_passwords_differ_by_user_and_come_from_the_first_secret() -> None:
+    new = Passwords(["the new secret .."])
+    both = Passwords(["the new secret ..", "0123456789abcdef"])
+    token = both.of_control()["MESHQ_API_TOKEN"]
+    assert (both.of("orders"), token) == (new.of("orders"), new.of_control()["MESHQ_API_TOKEN"])
+    others = PASSWORDS.of("orders"), PASSWORDS.of_control()["MESHQ_API_TOKEN"], both.of("store")
+    assert len({both.of("orders"), token, *others}) == 5
+    assert both.of_control()["MESHQ_CONTROL_SECRET"] == "the new secret ..,0123456789abcdef"
+
+
+def test_only_the_control_api_has_the_management_tag_and_all_permissions() -> None:
+    wanted = on_broker(access(), PASSWORDS)
+    assert [each["name"] for each in wanted["users"] if "management" in each["tags"]] == ["meshq-control"]
+    assert not any("administrator" in each["tags"] for each in wanted["users"])
+    assert [each["user"] for each in wanted["permissions"] if re.search(each["read"], "other")] == ["meshq-control"]
+
+
+@pytest.mark.parametrize("cluster", [False, True])
+def test_each_redis_user_has_its_own_password_and_rules(cluster: bool) -> None:
+    rules = {f"shop.{name}": service_rules("shop", name, cluster=cluster) for name in ("store", "orders")}
+    rules["shop.meshq-control"] = mesh_rules("shop", cluster=cluster)
+    assert on_redis(access(), PASSWORDS, cluster=cluster) == {
+        name: ("reset", "on", f"#{sha256(PASSWORDS.of(name).encode()).hexdigest()}", *each)
+        for name, each in rules.items()
+    }
+
+
+def test_service_may_reply_only_to_the_services_that_may_call_it() -> None:
+    services = {"orders": {}, "store": {"calls": ["orders"]}, "gateway": {"calls": "*"}, "mail": {"calls": ["store"]}}
+    orders, *_ = access(services=services).rights()
+    replies = {each.exchange: each.write for each in orders.topics}[REPLIES]
+    assert [name for name in services if re.search(replies, f"{name}.results")] == ["orders", "store", "gateway"]

@@ -1,13 +1,16 @@
 """Rights as expressions; tests/contract/broker/test_permissions.py holds them against brokers."""
 
 import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from functools import partial
 
 import pytest
 
 from meshq.core import topology
 from meshq.core.definitions import permissions
 from meshq.core.names import BadName
-from meshq.core.rights import rights
+from meshq.core.rights import mesh_rules, rights, service_rules
 from meshq.core.subscriptions import Existing
 from meshq.core.topology import Topology
 
@@ -119,3 +122,109 @@ def test_the_definitions_are_these_rights() -> None:
     found = permissions(both, "default")
     assert [each["user"] for each in found["permissions"]] == ["orders", "billing"]
     assert {each["exchange"] for each in found["topic_permissions"]} == {each.exchange for each in both[0].topics}
+
+
+def test_logs_extend_the_events_that_a_service_may_bind_but_not_those_that_it_may_publish() -> None:
+    limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logs": ["orders.placed"]}
+    assert lacking(topology.log("orders.placed.v1"), **limits) == []
+    assert lacking(topology.log("orders.paid.v1"), **limits) != []
+    events = {each.exchange: each for each in rights("orders", **limits).topics}[topology.EVENTS]  # type: ignore[arg-type]
+    assert not holds(events.write, "orders.placed.v1.0")
+
+
+def test_external_queues_streams_and_exchanges_are_allowed_by_their_exact_names_and_keys() -> None:
+    given = rights(
+        "orders",
+        takes=[Existing(queue="in.voices"), Existing(stream="audit"), Existing(exchange="shop", key="order.*")],
+        sends=[Existing(exchange="bills", key="bill.*"), Existing(exchange="mail", key="#")],
+    )
+    names = ["in.voices", "in-voices", "audit", "audit2", "my-audit", "shop", "bills", "mail", "amq.default"]
+    assert [name for name in names if holds(given.read, name)] == ["in.voices", "audit", "shop"]
+    assert [name for name in names if holds(given.write, name)] == ["bills", "mail"]
+    assert [name for name in names if holds(given.configure, name)] == []
+
+    keys = ["", "order.*", "order.x", "bill.paid", "bill.paid.eu"]
+    allowed = {
+        each.exchange: ([key for key in keys if holds(each.write, key)], [key for key in keys if holds(each.read, key)])
+        for each in given.topics
+        if each.exchange in names
+    }
+    assert allowed == {
+        "in.voices": ([], []),
+        "audit": ([], []),
+        "shop": ([], ["order.*"]),
+        "bills": (["bill.paid"], []),
+        "mail": (keys, []),
+    }
+
+
+BITS, STARS = "0." * topology.DELAY_LEVELS, "*." * topology.DELAY_LEVELS
+
+
+@pytest.mark.parametrize(
+    ("exchange", "operation", "key"),
+    [
+        (topology.CALLS, "write", "billing.v1.work"),
+        (topology.CALLS, "read", "orders.v1.key.3"),
+        (topology.EVENTS, "write", "orders.placed.v1.0"),
+        (topology.EVENTS, "read", "payments.settled.v1.*"),
+        (topology.REPLIES, "write", "shop.shop-1.0f1e"),
+        (topology.REPLIES, "read", "orders.orders-1.0f1e"),
+        (topology.DEAD, "write", "meshq.orders.v1.dead"),
+        (topology.DEAD, "read", "meshq.orders.v1.dead"),
+        (topology.DELAY, "write", f"{BITS}meshq.billing.v1.work"),
+        (topology.DELAY, "write", f"{BITS}event.orders.placed.v1.0"),
+        (topology.RETURN, "read", f"{STARS}event.payments.settled.v1.*"),
+    ],
+)
+def test_routing_key_is_allowed_only_without_a_prefix_a_suffix_or_another_separator(
+    exchange: str, operation: str, key: str
+) -> None:
+    given = rights(
+        "orders",
+        may_call=["billing"],
+        called_by=["shop"],
+        may_publish=["orders.placed"],
+        may_subscribe=["payments.settled"],
+    )
+    expression = getattr({each.exchange: each for each in given.topics}[exchange], operation)
+    hyphenated = [f"{key[:index]}-{key[index + 1 :]}" for index, character in enumerate(key) if character == "."]
+    variants = [key, f"x{key}", f"x.{key}", f"{key}.x", *hyphenated]
+    assert [variant for variant in variants if holds(expression, variant)] == [key]
+
+
+def redis_access(rules: Sequence[str], key: str) -> str:
+    """Return the access to `key` that Redis ACL rules give outside of selectors: "write", "read" or ""."""
+    for prefix, access in (("~", "write"), ("%R~", "read")):
+        if any(rule.startswith(prefix) and fnmatchcase(key, rule.removeprefix(prefix)) for rule in rules):
+            return access
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("key", "of_others"),
+    [
+        ("mq:{MESH:SERVICE}:inst", "read"),
+        *((f"meshq:MESH:{kind}:{{SERVICE}}:id", "") for kind in ("once", "req", "result", "spent")),
+        *(
+            (f"meshq:MESH:{kind}:meshq.SERVICE.v1.on.paid}}", "")
+            for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "offset:{attempts")
+        ),
+    ],
+)
+def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(key: str, of_others: str) -> None:
+    key = key.replace("MESH", "shop-eu").replace("SERVICE", "orders-eu")
+    for rules, access in (
+        (service_rules("shop-eu", "orders-eu"), "write"),
+        (service_rules("shop-eu", "orders"), of_others),
+        (service_rules("shop", "orders-eu"), ""),
+        (mesh_rules("shop-eu"), "write"),
+        (mesh_rules("shop"), ""),
+    ):
+        assert redis_access(rules, key) == access, rules
+
+
+def test_redis_rules_start_from_nothing_and_add_cluster_commands_only_for_a_cluster() -> None:
+    for rules in (partial(service_rules, "shop", "orders"), partial(mesh_rules, "shop")):
+        assert rules()[:3] == ("resetkeys", "resetchannels", "-@all")
+        assert set(rules(cluster=True)) - set(rules()) == {"+cluster|slots", "+asking"}

@@ -308,3 +308,37 @@ async def test_available_registry_takes_precedence_over_the_saved_snapshot(harne
     orders = await restart_orders(harness, tmp_path)
 
     assert await services(orders) == ({"orders"}, False)
+
+
+@pytest.mark.parametrize(
+    ("variable", "mode", "changes", "is_used"),
+    [
+        ("XDG_CACHE_HOME", 0o700, {}, True),
+        ("XDG_CACHE_HOME", 0o777, {}, False),
+        ("MESHQ_SPOOL_DIR", 0o777, {}, True),  # a pod's volume is often writable by everybody
+        ("XDG_CACHE_HOME", 0o700, {"MESHQ_MESH": "other"}, False),
+        ("XDG_CACHE_HOME", 0o700, {"MESHQ_REGISTRY_URL": "redis://127.0.0.1/1"}, False),
+    ],
+)
+async def test_saved_snapshot_is_used_only_for_the_same_mesh_and_from_a_trusted_directory(
+    harness: Harness,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    variable: str,
+    mode: int,
+    changes: dict[str, str],
+    is_used: bool,
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    settings = on_disk(tmp_path / "meshq")
+    if variable != "MESHQ_SPOOL_DIR":
+        del settings["MESHQ_SPOOL_DIR"]
+    await (await harness.start_client("checkout", **settings)).terminate()
+    (tmp_path / "meshq").chmod(mode)
+
+    harness.faults.outage("registry")
+    checkout = harness.create("checkout", app=False, **settings | changes)
+    await checkout.start()
+    await harness.settle()
+
+    assert ((await checkout.status())["picture"] is not None) is is_used

@@ -1,0 +1,75 @@
+"""Gateways in the harness: their parts get the store, the settings and the periodic work that they need."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from meshq.gateway import config
+from meshq.gateway.access import AccessGuards
+from meshq.gateway.app import Gateway
+from meshq.settings import load, with_instance
+from tests.support.harness import Harness
+from tests.support.harness.http import fetch
+
+
+@asynccontextmanager
+async def gateway(harness: Harness, folder: Path, access: str = "{}", **settings: str) -> AsyncIterator[int]:
+    """Run a gateway that routes everything to `orders`, and yield its port."""
+    port = harness.network.new_port()
+    file = folder / f"gateway-{port}.yaml"
+    file.write_text(
+        f"listeners: [{{port: {port}}}]\nroutes: [{{access: {access}, rules: [{{backendRefs: [orders]}}]}}]"
+    )
+    environment = {
+        "MESHQ_SERVICE": "gateway",
+        "MESHQ_SERVICE_VERSION": "1.0.0",
+        "MESHQ_BROKER_URL": "embedded:",
+        "MESHQ_REGISTRY_URL": "embedded:",
+        "MESHQ_ADMIN_PORT": str(harness.network.new_port()),
+    }
+    servers = harness.connect_broker("gateway"), harness.connect_registry(), harness.store
+    running = Gateway(
+        config.read(file), ["127.0.0.1"], with_instance(load(environment | settings)), *servers, harness.clock
+    )
+    await running.start()
+    try:
+        await asyncio.sleep(0.5)
+        yield port
+    finally:
+        await running.stop()
+
+
+async def test_replicas_share_a_rate_limit_through_the_store(harness: Harness, tmp_path: Path) -> None:
+    (await harness.start("orders")).app.respond_with(200)
+    access = "{rate: {requests: 3, per: 1h}}"
+    async with gateway(harness, tmp_path, access) as first, gateway(harness, tmp_path, access) as second:
+        statuses = []
+        for port in (first, first, second, second):
+            statuses.append((await fetch(port, "GET /")).status)
+            await asyncio.sleep(1)
+    assert statuses == [200, 200, 200, 429]
+
+
+async def test_max_body_and_max_header_limit_requests(harness: Harness, tmp_path: Path) -> None:
+    (await harness.start("orders")).app.respond_with(200)
+    async with gateway(harness, tmp_path, MESHQ_MAX_BODY="4KiB", MESHQ_MAX_HEADER="2KiB") as port:
+        assert [(await fetch(port, "POST /", body=bytes(size))).status for size in (4096, 4097)] == [200, 413]
+        assert (await fetch(port, "GET /", headers={"X-Big": "x" * 2048})).status == 431
+
+
+async def test_issuer_keys_that_are_due_are_renewed(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def without_thread(function: Any, *arguments: Any) -> Any:
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", without_thread)
+    monkeypatch.setattr(AccessGuards, "due", [keys := Mock()])
+    async with gateway(harness, tmp_path):
+        await asyncio.sleep(1)
+    keys.renew.assert_called_once()

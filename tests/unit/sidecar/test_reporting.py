@@ -1,0 +1,92 @@
+"""What a sidecar reports about itself: to the registry, in its gauges, and in its readiness checks."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from meshq.core.reports import Report
+from tests.support.harness import Harness, Pod
+
+HEARTBEAT_SECONDS = 5
+
+
+async def next_report(harness: Harness, pod: Pod) -> Report:
+    await asyncio.sleep(HEARTBEAT_SECONDS + 1)
+    (report,) = [each.report for each in await harness.registry.reports() if each.instance == pod.instance]
+    return report
+
+
+async def gauges(pod: Pod, *names: str) -> list[float]:
+    return [await pod.metric(f"meshq_{name}") for name in names]
+
+
+async def test_report_says_why_and_since_when_the_instance_is_not_ready(harness: Harness) -> None:
+    orders = harness.create("orders", MESHQ_WAIT_FOR="billing@2", MESHQ_APP_HEALTH="/healthz")
+    orders.app.health_status = 500
+    await orders.app.start()
+    await orders.start()
+
+    await asyncio.sleep(20)
+    report = await next_report(harness, orders)
+    assert report.unready is not None
+    assert ("500" in report.unready.why, "billing" in report.unready.why) == (True, True)
+    assert 20 <= report.unready.seconds <= 26
+    assert report.awaits == ("billing.v2",)
+
+    orders.app.health_status = 200
+    await harness.start("billing", "2.0.0")
+    await harness.until(orders.is_ready)
+    report = await next_report(harness, orders)
+    assert (report.unready, report.awaits) == (None, ())
+
+
+async def test_report_and_gauges_show_the_load_on_both_sides_of_a_call(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="8")
+    checkout = await harness.start_client("checkout")
+    for _ in range(3):
+        checkout.call("orders")
+    (await orders.app.next_requests(3))[0].respond(200)
+    await orders.api("PATCH /v1/self", json={"capacity": 7})
+
+    server, client = await next_report(harness, orders), await next_report(harness, checkout)
+    assert (server.slots, server.work["orders.v1"].handled, dict(server.calls)) == (7, 1, {})
+    assert (client.slots, client.calls["orders.v1"].open, dict(client.work)) == (0, 2, {})
+    (instance,) = (await harness.registry.snapshot()).services["orders"].instances
+    assert tuple(instance.load) == (2, 7)
+    names = "inbound_in_flight", "outbound_in_flight", "registry_instances", "app_ready", "links"
+    assert await gauges(orders, *names) == [2, 0, 2, 1, 0]
+    assert await gauges(checkout, *names) == [0, 2, 2, 1, 0]
+
+
+async def test_broker_outage_shows_in_readiness_gauges_and_report(harness: Harness, tmp_path: Path) -> None:
+    await harness.start("orders")
+    checkout = await harness.start_client("checkout", MESHQ_SPOOL_DIR=str(tmp_path))
+    names = "broker_publishing", "broker_consuming", "broker_reconnects_total", "spool_messages", "spool_lost"
+    assert await gauges(checkout, *names) == [1, 1, 0, 0, 0]
+
+    with harness.faults.outage("broker", checkout):
+        await checkout.send("orders", body=bytes(1000))
+        await checkout.send("orders")
+        assert dict((await next_report(harness, checkout)).spooled) == {"orders.v1": 2}
+        assert await gauges(checkout, *names) == [0, 0, 1, 2, 0]
+        spool = (await checkout.status())["spool"]
+        assert (spool["waiting"], spool["bytes"]) == (2, await checkout.metric("meshq_spool_bytes"))
+        assert spool["bytes"] > 1000
+        assert not await checkout.is_ready()
+
+    assert dict((await next_report(harness, checkout)).spooled).get("orders.v1", 0) == 0
+    assert await gauges(checkout, *names) == [1, 1, 1, 0, 0]
+
+
+@pytest.mark.parametrize("direction", ["publishing", "consuming"])
+async def test_sidecar_is_not_ready_with_only_one_broker_connection(harness: Harness, direction: str) -> None:
+    orders = await harness.start("orders")
+    vars(orders.broker)["state"] = orders.broker.state._replace(**{direction: False})
+
+    assert not await orders.is_ready()
+    assert await gauges(orders, "broker_publishing", "broker_consuming") == [
+        direction != "publishing",
+        direction != "consuming",
+    ]
+    del vars(orders.broker)["state"]
