@@ -16,6 +16,7 @@ from meshq.core.idempotency import (
     decode_answer,
     encode_answer,
     final,
+    has_room,
     key_of,
     principal,
 )
@@ -102,6 +103,18 @@ def test_scope_ignores_version_query_and_token_refresh(one: str, other: str) -> 
 )
 def test_principal_of_unknown_token_is_its_digest(token: bytes) -> None:
     assert principal(by(token).headers) == credentials(by(token).headers).encode()
+
+
+@pytest.mark.parametrize("name", [b"Authorization", b"Cookie", b"X-API-Key", b"X-Forwarded-User", b"Client-Cert"])
+def test_every_value_of_a_credential_header_counts(name: bytes) -> None:
+    assert credentials([(name, b"a")]) != credentials([(name, b"b")])
+    assert credentials([(name, b"a"), (name, b"b")]) != credentials([(name, b"a"), (name, b"c")])
+    assert credentials([(name, b"a"), (b"Accept", b"*/*")]) == credentials([(name.lower(), b"a")])
+
+
+@pytest.mark.parametrize(("own", "total", "most"), [(0, 0, 300), (100, 100, 200), (0, 200, 150)])
+def test_service_may_store_three_times_the_space_that_stays_free(own: int, total: int, most: int) -> None:
+    assert (has_room(most, own, total, 400), has_room(most + 1, own, total, 400)) == (True, False)
 
 
 def test_digest_covers_query_and_body() -> None:

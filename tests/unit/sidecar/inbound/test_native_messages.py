@@ -151,6 +151,22 @@ async def test_message_of_external_queue_is_requeued_there_only_once(harness: Ha
         await harness.settle()
 
 
+async def test_message_is_not_started_while_the_copy_that_requeues_it_is_unconfirmed(harness: Harness) -> None:
+    orders = await start(harness)
+    for number in range(4):
+        await publish(harness, id=f"m{number}")
+    await orders.app.next_requests(3)
+    harness.faults.hold_publishes(orders)
+    for _ in range(2):  # the second pause requeues the waiting message as a copy
+        await orders.api("POST /v1/self/pause", json={})
+        await orders.api("POST /v1/self/resume")
+        await harness.settle()
+
+    orders.app.requests[0].respond()
+
+    assert (await harness.depth("invoices"), len(orders.app.requests)) == ((0, 3), 3)
+
+
 async def test_redelivery_in_transit_at_pause_is_not_requeued_to_external_queue(harness: Harness) -> None:
     orders = await start(harness)
     await orders.api("POST /v1/self/pause", json={})
