@@ -66,6 +66,7 @@ class _BlockingSocket(io.RawIOBase):
 
 
 async def run(arguments: Sequence[str], stdin: str, environment: dict[str, str]) -> CliResult:
+    """Run one command to its end. An exception in the command is raised here."""
     from typer.testing import CliRunner  # slow imports that most tests do not need
 
     from meshq.cli import reach

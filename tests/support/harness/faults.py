@@ -48,11 +48,13 @@ class Fault:
 
     kind: str
     pod: "Pod | None"
-    """None: every pod, and the control plane."""
+    """The affected pod. None affects every pod and the control plane."""
     target: str | None = None
-    """The exchange, the queue, or the registry or store method, that is affected; None: all of them."""
+    """The affected exchange, queue, registry method or store method. None affects all of them."""
     value: Any = None
+    """The error, latency or outcome to inject."""
     remaining: float = math.inf
+    """The number of operations that the fault will still affect."""
     hits: int = 0
     """The number of operations affected so far."""
     on_end: list[Callable[[], object]] = field(default_factory=list)
@@ -79,9 +81,9 @@ class Crash:
     at: float
     on_crash: Callable[[], object]
     operations: list[str] = field(default_factory=list)
-    """The pods' operations so far. After the crash, the last one is the first that did not happen."""
+    """The pods' operations so far. After the crash, the last entry is the operation that it prevented."""
     exits: "list[asyncio.Task[None]]" = field(default_factory=list)
-    """Empty until the crash. Then each task ends when a pod is gone."""
+    """Empty until the crash. Then it has one task per pod, which ends when that pod has stopped."""
 
     def __enter__(self) -> Self:
         return self
@@ -133,7 +135,7 @@ class Faults:
         return self._add("confirm", pod, exchange)
 
     def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> Fault:
-        """Keep publishes in `Fault.held`, so that the test decides their outcomes. The end of the fault sends the rest."""
+        """Keep publishes in `Fault.held` for the test to complete. When the fault ends, the rest are sent."""
         fault = self._add("hold", pod, exchange)
 
         def forward_rest() -> None:
@@ -287,7 +289,7 @@ class BrokerProxy:
         self._client = client
         self._faults = faults
         self._pod = pod
-        self._reconnecting: asyncio.Future[None] | None = None
+        self._reconnecting: asyncio.Future[None] | None = None  # a reference, so that the task is not collected
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -299,7 +301,7 @@ class BrokerProxy:
             await self._client.open()
 
     def disconnect(self, outage: Fault) -> None:
-        if hasattr(self._client, "cut"):
+        if hasattr(self._client, "cut"):  # the AMQP adapter, which reconnects by itself
             self._client.cut()
         else:
             self._client.drop("injected broker outage")

@@ -31,8 +31,12 @@ class Response:
         return self.headers.get("Meshq-Error")
 
 
+def header_list(headers: HeaderItems) -> list[tuple[str, str]]:
+    return list(headers.items() if isinstance(headers, Mapping) else headers)
+
+
 def _encode(headers: HeaderItems, body: bytes | None, json: Any) -> tuple[list[tuple[bytes, bytes]], bytes]:
-    items = list(headers.items() if isinstance(headers, Mapping) else headers)
+    items = header_list(headers)
     names = {name.lower() for name, _ in items}
     if json is not None:
         body = jsonlib.dumps(json).encode()

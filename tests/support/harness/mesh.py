@@ -39,11 +39,11 @@ from tests.support.virtual_time import VirtualLoop
 T = TypeVar("T")
 
 RESOLV_CONF = "search shop.svc.cluster.local svc.cluster.local cluster.local\n"
-"""That of a pod in the namespace `shop`, without upstream resolvers."""
+"""The resolver configuration of a pod in the namespace `shop`, without upstream resolvers."""
 VIRTUAL_WAIT, REAL_WAIT = 600.0, 60.0
 """Seconds after which waiting for one event fails the test."""
 VIRTUAL_TEST, REAL_TEST = 2 * 24 * 3600.0, 240.0
-"""The same for the whole test."""
+"""Seconds after which the whole test fails."""
 
 
 class QueueDepth(NamedTuple):
@@ -85,7 +85,7 @@ class Harness:
         self.pods: list[Pod] = []
         self.faults = Faults(self)
         self.logs: list[logging.LogRecord] = []
-        """What meshq has logged at level INFO and above."""
+        """The records that meshq has logged at level INFO and above."""
         self.exceptions: list[BaseException] = []
         """Unhandled exceptions. A test that expects one removes it."""
         self.jitter = 0.0
@@ -95,6 +95,7 @@ class Harness:
         self.control_options: dict[str, Any] = {}
         """Keyword arguments of `Control`, such as `access` or `tokens`. Set them before the first control request."""
         self.sdk_cleanup = AsyncExitStack()
+        """SDK clients and services, which are closed before the pods stop."""
         self._cleanup = AsyncExitStack()
         self._wait = VIRTUAL_WAIT if self.virtual else REAL_WAIT
         self._started = Counter[str]()
@@ -196,7 +197,7 @@ class Harness:
         return ServerProxy("registry", self.registry, self.faults, None)
 
     def sampler(self, **options: Any) -> Sampler:
-        """Return the core of `meshq signals` for this mesh. Spawn its `run`, or call its `look` for one evaluation."""
+        """Return the core of `meshq signals` for this mesh. Spawn its `run`, or await `look` for one sample."""
         return Sampler(self.list_queues, self.connect_registry(), self.clock, **options)
 
     async def control_port(self) -> int:
@@ -259,6 +260,7 @@ class Harness:
             await self.store.end()
 
     def connect_broker(self, user: str) -> Broker:
+        """Return a new broker connection. The caller opens and closes it."""
         if self.rabbitmq is None:
             return self.hub.connect(user)
         url = self.rabbitmq.url(self.vhost, *self.logins.get(user, ()))

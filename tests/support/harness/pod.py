@@ -10,7 +10,7 @@ from meshq import Mesh, Service
 from meshq.settings import load, with_instance
 from meshq_sidecar.app import Sidecar
 from tests.support.harness.faults import BrokerProxy, ServerProxy
-from tests.support.harness.http import App, HeaderItems, Response, fetch
+from tests.support.harness.http import App, HeaderItems, Response, fetch, header_list
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness
@@ -58,6 +58,7 @@ class Pod:
         return self.request(operation, headers={"Meshq-Api": "1", **headers}, **options)
 
     def admin(self, operation: str, **options: Any) -> "asyncio.Task[Response]":
+        """Send a request to the sidecar's admin port."""
         return self.request(operation, port=self.admin_port, **options)
 
     def call(self, address: str, operation: str = "GET /", **options: Any) -> "asyncio.Task[Response]":
@@ -70,8 +71,8 @@ class Pod:
 
     async def send(self, address: str, operation: str = "POST /", *, headers: HeaderItems = (), **options: Any) -> str:
         """Make a durable call, assert that it is accepted, and return its id."""
-        items = list(headers.items() if isinstance(headers, Mapping) else headers)
-        response = await self.call(address, operation, headers=[("Prefer", "respond-async"), *items], **options)
+        headers = [("Prefer", "respond-async"), *header_list(headers)]
+        response = await self.call(address, operation, headers=headers, **options)
         assert response.status == 202, response
         return str(response.json()["id"])
 
@@ -101,6 +102,16 @@ class Pod:
         lines = "".join(line for line in text.splitlines(keepends=True) if line.startswith((f"{name} ", f"{name}{{")))
         samples = (sample for family in text_string_to_metric_families(lines) for sample in family.samples)
         return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
+
+    async def resolve(self, name: str) -> tuple[str, list[str]]:
+        """Query mesh DNS for the A records of `name`. Return the response code, such as NXDOMAIN, and the addresses."""
+        import dns.message  # a slow import that most tests do not need
+
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.dns_port)
+        writer.write(dns.message.make_query(name, "A").to_wire(prepend_length=True))
+        response = dns.message.from_wire(await reader.readexactly(int.from_bytes(await reader.readexactly(2))))
+        writer.close()
+        return response.rcode().name, [str(record) for records in response.answer for record in records]
 
     def sdk(self, **options: Any) -> Mesh:
         """Return an SDK client of this sidecar. The harness closes it."""

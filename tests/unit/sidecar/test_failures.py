@@ -2,11 +2,9 @@
 
 import asyncio
 
-import dns.message
-import dns.rcode
 import pytest
 
-from tests.support.harness import Harness, Pod
+from tests.support.harness import Harness
 
 
 @pytest.mark.parametrize("address", ["Orders", "or_ders", "orders@", "orders@1.2.3.4", "o" * 41, "reply", "%FF"])
@@ -56,14 +54,6 @@ async def test_call_waits_for_an_app_that_is_not_ready_yet(harness: Harness) -> 
     assert ((await call).status, (await call).headers["Meshq-Attempt"]) == (201, "1")
 
 
-async def dns_status(pod: Pod, name: str) -> str:
-    reader, writer = await asyncio.open_connection("127.0.0.1", pod.dns_port)
-    writer.write(dns.message.make_query(name, "A").to_wire(prepend_length=True))
-    response = dns.message.from_wire(await reader.readexactly(int.from_bytes(await reader.readexactly(2))))
-    writer.close()
-    return dns.rcode.to_text(response.rcode())
-
-
 async def test_dns_uses_the_stale_snapshot_during_a_registry_outage(harness: Harness) -> None:
     await harness.start("orders")
     early, late = await harness.start_client("shop"), harness.create("kiosk", app=False)
@@ -71,8 +61,9 @@ async def test_dns_uses_the_stale_snapshot_during_a_registry_outage(harness: Har
     await late.start()
     await asyncio.sleep(60)
 
-    assert [await dns_status(early, name) for name in ("orders.mesh", "unknown.mesh")] == ["NOERROR", "NXDOMAIN"]
-    assert await dns_status(late, "orders.mesh") == "SERVFAIL", "without a snapshot, no name is known to be missing"
+    assert [(await early.resolve(name))[0] for name in ("orders.mesh", "unknown.mesh")] == ["NOERROR", "NXDOMAIN"]
+    # Without a snapshot, no name is known to be missing.
+    assert await late.resolve("orders.mesh") == ("SERVFAIL", [])
 
 
 async def test_evicted_pod_finishes_its_call_and_its_app_can_call_out_after_the_drain(harness: Harness) -> None:

@@ -9,7 +9,6 @@ import json
 import re
 from pathlib import Path
 
-import dns.message
 import pytest
 
 from meshq.core.topology import Queue, Topology
@@ -33,15 +32,6 @@ async def start_pair(harness: Harness, **checkout_settings: str) -> tuple[Pod, P
     orders = await harness.start("orders")
     orders.app.respond_with(200)
     return orders, await harness.start_client("checkout", **checkout_settings)
-
-
-async def resolve(pod: Pod, name: str) -> list[str]:
-    """Return the A records of `name` from the pod's mesh DNS."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", pod.dns_port)
-    writer.write(dns.message.make_query(name, "A").to_wire(prepend_length=True))
-    answer = dns.message.from_wire(await reader.readexactly(int.from_bytes(await reader.readexactly(2))))
-    writer.close()
-    return [str(record) for records in answer.answer for record in records]
 
 
 async def consume(harness: Harness, queue: str) -> list[bytes]:
@@ -208,7 +198,7 @@ async def test_admin_port_serves_probes_on_all_addresses_but_not_the_api(harness
 async def test_dns_port_serves_mesh_names(harness: Harness) -> None:
     _, checkout = await start_pair(harness, MESHQ_DNS_PORT="4102")
     assert checkout.dns_port == 4102
-    assert await resolve(checkout, "orders.mesh") == ["127.0.0.1"]
+    assert await checkout.resolve("orders.mesh") == ("NOERROR", ["127.0.0.1"])
 
 
 async def test_intercept_routes_each_port_to_its_service(harness: Harness) -> None:
@@ -230,7 +220,7 @@ async def test_domain_replaces_the_suffix_of_mesh_host_names(harness: Harness) -
     _, checkout = await start_pair(harness, MESHQ_DOMAIN="shop")
     assert (await checkout.request("GET /", headers={"Host": "orders.shop"})).status == 200
     assert (await checkout.request("GET /", headers={"Host": "orders.mesh"})).error == "misdirected"
-    assert await resolve(checkout, "orders.shop") == ["127.0.0.1"]
+    assert await checkout.resolve("orders.shop") == ("NOERROR", ["127.0.0.1"])
 
 
 @pytest.mark.parametrize(("capture", "addresses", "status"), [("1", ["127.0.0.1"], 200), ("0", [], 421)])
@@ -239,7 +229,7 @@ async def test_dns_capture_takes_over_cluster_names(
 ) -> None:
     name = "orders.shop.svc.cluster.local"
     _, checkout = await start_pair(harness, MESHQ_DNS_CAPTURE=capture, MESHQ_HOST_PORTS="80")
-    assert await resolve(checkout, name) == addresses
+    assert (await checkout.resolve(name))[1] == addresses
     assert (await checkout.request("GET /", port=80, headers={"Host": name})).status == status
 
 

@@ -128,7 +128,8 @@ def test_logs_extend_the_events_that_a_service_may_bind_but_not_those_that_it_ma
     limits: dict[str, list[str]] = {"may_subscribe": [], "may_publish": [], "logs": ["orders.placed"]}
     assert lacking(topology.log("orders.placed.v1"), **limits) == []
     assert lacking(topology.log("orders.paid.v1"), **limits) != []
-    events = {each.exchange: each for each in rights("orders", **limits).topics}[topology.EVENTS]  # type: ignore[arg-type]
+    given = rights("orders", may_publish=[], logs=["orders.placed"])
+    events = {each.exchange: each for each in given.topics}[topology.EVENTS]
     assert not holds(events.write, "orders.placed.v1.0")
 
 
