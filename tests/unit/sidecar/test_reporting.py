@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshq.adapters.http.client import Client
 from meshq.core.reports import Report
 from tests.support.harness import Harness, Pod
 
@@ -90,3 +91,22 @@ async def test_sidecar_is_not_ready_with_only_one_broker_connection(harness: Har
         direction != "consuming",
     ]
     del vars(orders.broker)["state"]
+
+
+async def test_learned_connection_limit_of_the_app_keeps_further_calls_available_to_other_instances(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients: list[Client] = []
+    monkeypatch.setattr("meshq_sidecar.app.Client", lambda *a, **k: clients.append(Client(*a, **k)) or clients[-1])
+    first = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    clients[0].serves = 1  # the client learns this from the kernel, which the harness does not simulate
+    clients[0].on_serves()
+    for _ in range(3):
+        checkout.call("orders", "POST /")
+    await first.app.next_request()
+    assert (await first.status())["capacityLearned"] == 1
+
+    first.terminate()
+    second = await harness.start("orders")
+    assert len(second.app.requests) == 2

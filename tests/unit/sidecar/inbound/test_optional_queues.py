@@ -30,3 +30,7 @@ async def test_queues_of_an_earlier_run_stay_in_use_after_they_are_disabled(
 
     assert (await orders.call("orders", headers=headers)).status == 201
     assert any(f"{setting}=0" in record.getMessage() for record in harness.logs)
+
+    orders.app.respond_with(422)
+    await orders.send("orders")
+    assert len(await harness.dead_letters("orders.v1")) == 1
