@@ -85,7 +85,7 @@ chaos: $(ready) need-all-test-tools  ## Inject random faults under load: SECONDS
 	@MESHQ_TEST_LONG=1 CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(SEED) $(pytest) -s tests/fault/test_chaos.py $(ARGS)
 
 crashing: $(ready) need-node  ## Crash an example app once a second: SECONDS=600
-	@CRASHING_SECONDS=$(or $(SECONDS),600) $(pytest) -s tests/fault/test_crashing_url.py $(ARGS)
+	@MESHQ_TEST_LONG=1 CRASHING_SECONDS=$(or $(SECONDS),600) $(pytest) -s tests/fault/test_crashing_url.py $(ARGS)
 
 hostile: $(ready) need-servers  ## Run a malicious service next to two honest ones: SECONDS=600 SEED=n
 	@MESHQ_TEST_LONG=1 HOSTILE_SECONDS=$(or $(SECONDS),600) HOSTILE_SEED=$(SEED) $(pytest) -s tests/fault/test_hostile.py $(ARGS)
