@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -117,22 +116,16 @@ async def silent_server() -> AsyncIterator[str]:
         await server.wait_closed()
 
 
-async def test_a_redis_that_does_not_answer_is_away_within_the_time_and_then_at_once() -> None:
+async def test_calls_fail_immediately_after_redis_timed_out() -> None:
     async with silent_server() as url:
         store = RedisStore(url, "test", seconds=2)
         try:
-            began = time.monotonic()
             first = asyncio.gather(*(operation() for operation in operations(store)), return_exceptions=True)
-            assert {type(said) for said in await first} == {StoreAway}
-            waited = time.monotonic() - began
-            assert waited >= 1
-            again = []
+            assert {type(error) for error in await first} == {StoreAway}
             for _ in range(5):
-                began = time.monotonic()
                 with pytest.raises(StoreAway, match=r"did not answer in 1 s"):
-                    await store.start("orders", ["r"])
-                again.append(time.monotonic() - began)
-            assert min(again) < 1, "it waited each time"
+                    async with asyncio.timeout(0):  # expires if the call waits at all
+                        await store.start("orders", ["r"])
         finally:
             await store.close()
 

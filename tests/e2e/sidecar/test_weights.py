@@ -62,7 +62,7 @@ def world(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[ProcessMe
         yield found
 
 
-@pytest.mark.long  # contract/test_policy.py changes weights under load too
+@pytest.mark.long  # contract/delivery/test_routing.py changes weights under load too
 def test_a_weight_that_is_set_to_0_in_the_middle_of_5000_calls(
     world: ProcessMesh, rabbitmq: Cluster, tmp_path: Path
 ) -> None:
