@@ -23,7 +23,7 @@ from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from tests.compat import programs
-from tests.support import ROOT
+from tests.support import EXTENDED_MARKS, ROOT
 from tests.support.harness import Harness
 from tests.support.servers import find, kubernetes, redis_sets, requirements
 from tests.support.servers.docker import (
@@ -131,7 +131,7 @@ def _compile_own_share(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    left_out = set() if find.LONG else {"long", "docker", "kubernetes", "browser"}
+    left_out = set() if find.LONG else set(EXTENDED_MARKS)
     if _without_docker():
         left_out.add("docker")
     if _without_kubernetes():

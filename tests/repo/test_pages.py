@@ -1,6 +1,8 @@
 """The pages for developers in docs/: the generated ones are as the code says, and what the others name exists."""
 
 import re
+from collections.abc import Iterable
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -8,7 +10,7 @@ import pytest
 from meshq.settings.rules import OTHERS
 from meshq.settings.values import Settings
 from scripts.docs import metrics, reference
-from tests.support import ROOT
+from tests.support import EXTENDED_MARKS, ROOT
 
 
 @pytest.mark.parametrize("file", [reference.SETTINGS, reference.MESH_YAML], ids=lambda file: file.name)
@@ -25,12 +27,33 @@ def test_every_variable_that_the_code_reads_is_in_the_page() -> None:
     assert set(reference.readers()) <= shown
 
 
-def test_behaviour_names_a_test_for_every_promise() -> None:
-    page = (ROOT / "docs" / "behaviour.md").read_text()
-    promises = page.split("\n## ")[1:]
-    assert promises
-    without = [promise.partition("\n")[0] for promise in promises if "](../tests/" not in promise]
-    assert without == []
+def runs_in_gate(path: str, name: str) -> bool:
+    """Whether `make test` selects at least one case of the test function."""
+    module = import_module(path.removesuffix(".py").replace("/", "."))
+    module_marks = getattr(module, "pytestmark", [])
+    marks = [
+        *(module_marks if isinstance(module_marks, list) else [module_marks]),
+        *getattr(getattr(module, name), "pytestmark", []),
+    ]
+
+    def is_selected(marks: Iterable[pytest.Mark]) -> bool:
+        return EXTENDED_MARKS.isdisjoint(mark.name for mark in marks)
+
+    parameters = [mark.args[1] for mark in marks if mark.name == "parametrize"]
+    return is_selected(marks) and all(
+        any(is_selected(getattr(case, "marks", [])) for case in cases) for cases in parameters
+    )
+
+
+def test_every_guarantee_names_a_test_in_the_gate() -> None:
+    guarantees = re.split(r"\n## (?=\d)", (ROOT / "docs" / "behaviour.md").read_text())[1:]
+    assert guarantees
+    untested = [
+        guarantee.partition("\n")[0]
+        for guarantee in guarantees
+        if not any(runs_in_gate(*test) for test in re.findall(r"\]\(\.\./(tests/[^)]+)\) `(test_\w+)`", guarantee))
+    ]
+    assert untested == []
 
 
 @pytest.mark.parametrize("page", ["docs/architecture.md", "docs/behaviour.md", "docs/deploying.md", "CONTRIBUTING.md"])

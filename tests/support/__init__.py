@@ -4,3 +4,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 """The root of the repository."""
+
+EXTENDED_MARKS = frozenset({"long", "docker", "kubernetes", "browser"})
+"""A test with one of these marks runs in `make test-all`, not in `make test`."""
