@@ -57,8 +57,8 @@ def of_share(queue: Queue, percent: int) -> Finding:
 
 def _dead_letters(queue: Queue) -> Existing | None:
     """Where the broker sends the messages that a consumer rejects. A queue argument overrides a policy."""
-    said = dict(queue.get("effective_policy_definition") or {})
-    said |= {name.removeprefix("x-"): value for name, value in queue.get("arguments", {}).items()}
+    said = dict(_object(queue, "effective_policy_definition"))
+    said |= {name.removeprefix("x-"): value for name, value in _object(queue, "arguments").items()}
     exchange, key = said.get("dead-letter-exchange"), said.get("dead-letter-routing-key", "")
     if queue.get("type") == "stream" or not (exchange or (exchange == "" and key not in ("", queue["name"]))):
         return None
@@ -66,7 +66,7 @@ def _dead_letters(queue: Queue) -> Existing | None:
 
 
 def is_single(queue: Queue) -> bool:
-    return queue.get("arguments", {}).get("x-single-active-consumer") is True
+    return _object(queue, "arguments").get("x-single-active-consumer") is True
 
 
 def settings(queue: Queue) -> dict[str, Any]:
@@ -120,10 +120,14 @@ def shares(
     ]
 
 
+def _object(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """A nested JSON object. RabbitMQ may omit an empty one or encode it as `[]` (rabbitmq-server issue 2684)."""
+    return parent.get(key) or {}
+
+
 def _channel(of: Mapping[str, Any]) -> str:
-    """The channel of a consumer; "" while it opens or closes. RabbitMQ shows it as an empty list then (rabbitmq-server issue
-    2684)."""
-    return str((of.get("channel_details") or {}).get("name", ""))
+    """The channel of a consumer; "" while it opens or closes."""
+    return str(_object(of, "channel_details").get("name", ""))
 
 
 def _taken(of: Mapping[str, Any]) -> float:
@@ -132,4 +136,4 @@ def _taken(of: Mapping[str, Any]) -> float:
 
 
 def _rate(of: Mapping[str, Any], what: str) -> float:
-    return float(of.get("message_stats", {}).get(f"{what}_details", {}).get("rate", 0.0))
+    return float(_object(_object(of, "message_stats"), f"{what}_details").get("rate", 0.0))

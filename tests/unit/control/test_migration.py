@@ -117,3 +117,10 @@ def test_a_channel_that_opens_or_closes_has_no_details() -> None:
     old, sidecars = shares(found, [], [], {})
     assert (old["consumers"], old["rate"]) == (1, 2.0)
     assert (sidecars["consumers"], sidecars["rate"]) == (1, 0.0)
+
+
+@pytest.mark.parametrize("stats", [[], {"publish_details": []}])
+def test_statistics_that_rabbitmq_encodes_as_an_empty_list_are_zero(stats: Any) -> None:
+    idle = queue(consumer("old"), message_stats=stats)
+    old, sidecars = shares(idle, [idle], [{"name": "old", "message_stats": stats}], {})
+    assert (old["rate"], sidecars["failedRate"]) == (0.0, 0.0)
