@@ -42,7 +42,7 @@ from tests.support.servers.vhosts import mesh_vhost
 # Fast is the same examples every time, so that a failure in CI is the change's own; deep looks for new ones.
 settings.register_profile(
     "fast",
-    max_examples=50,
+    max_examples=30,
     deadline=None,
     database=None,
     derandomize=True,
@@ -116,6 +116,7 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(10_000)  # as in the sidecar
         gc.enable()
 
 

@@ -152,6 +152,7 @@ def test_who_watches_while_it_is_killed_sees_nobody_down(lasting: Node, redis_se
     run(test())
 
 
+@pytest.mark.long  # the next two tests cover failover
 def test_a_replica_promoted_with_lost_writes_leaves_no_ghost(fault_sentinel: Sentinel) -> None:
     async def test() -> None:
         async with registries(fault_sentinel.url) as (owner, reader):
@@ -252,6 +253,7 @@ def test_connections_cut_anywhere_lose_no_change(redis_url: str, redis_server: R
     run(test())
 
 
+@pytest.mark.long  # starts a Redis Cluster of its own
 def test_a_master_of_a_cluster_that_is_silent_is_left_for_who_has_its_keys_now() -> None:
     """As when the host of a master is gone and its replica took over: no connection is refused, and none is reset."""
 

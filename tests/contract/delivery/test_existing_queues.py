@@ -428,7 +428,7 @@ async def test_scaling_signals_count_the_backlog_of_an_existing_queue(
     await harness.until(is_counted)
 
 
-@rabbitmq_only
+@rabbitmq_only_extended
 async def test_migrate_plan_and_watch_show_external_and_sidecar_consumers(
     harness: Harness, external: ExternalClient
 ) -> None:

@@ -298,6 +298,7 @@ async def test_names_of_nobody_hide_no_service(users: ServiceUsers) -> None:
                 assert (await patiently(control.snapshot)).services.keys() == {"orders"}
 
 
+@pytest.mark.long  # a hostile peer that writes 100 MB
 async def test_what_a_service_writes_takes_no_memory_of_others(users: ServiceUsers) -> None:
     keys, large = Keys(MESH), b"x" * 20 * MIB
     inst, lease, _, _, _, about, unsaid, reports, _ = keys.service("evil")

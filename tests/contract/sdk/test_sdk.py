@@ -15,7 +15,7 @@ import pytest
 
 from meshq import CallError, Problem, Published, Reply, Retry
 from tests.contract.sdk.app import KINDS, Order, Parcel, Receipt, SettledV1, SettledV2
-from tests.contract.sdk.sidecars import APIS, WAYS, SdkClients, SidecarPair, embedded, servers_at, sidecar_pair
+from tests.contract.sdk.sidecars import APIS, SdkClients, SidecarPair, embedded, servers_at, sidecar_pair
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
@@ -38,7 +38,7 @@ def servers(request: pytest.FixtureRequest) -> Iterator[Callable[[Any], Any]]:
     cluster.delete_vhost(vhost)
 
 
-@pytest.fixture(scope="module", params=WAYS)
+@pytest.fixture(scope="module", params=["link", pytest.param("http", marks=pytest.mark.long)])  # HTTP is the fallback
 def over(request: pytest.FixtureRequest, servers: Callable[[Any], Any]) -> Iterator[SidecarPair]:
     with ExitStack() as stack:
         yield stack.enter_context(sidecar_pair(request.param, servers))

@@ -42,6 +42,7 @@ def test_the_run_ends_when_an_app_is_not_ready_in_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_linux
+@pytest.mark.long  # waits several seconds for a hint
 def test_an_app_that_listens_elsewhere_is_told_where_it_is_asked(tmp_path: Path) -> None:
     first = free_ports()
     command = f"{sys.executable} -m http.server --bind 127.0.0.1 {first + 50}"

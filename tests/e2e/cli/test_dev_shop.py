@@ -58,6 +58,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         yield Shop(dev, ports)
 
 
+@pytest.mark.long  # starts a second shop; the tests below call the first
 def test_every_call_of_the_shop_is_answered(tmp_path: Path) -> None:
     folder, _ = shop_copy(tmp_path / "shop")
     with running(folder, "--control-port", "0", "--for", "10m") as dev:

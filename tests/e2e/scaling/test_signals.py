@@ -248,6 +248,7 @@ def test_a_port_that_is_taken_is_named(replicas: SignalsReplicas, tmp_path: Path
         assert done.stderr.splitlines()[-1].startswith(f"meshq: {option}: port {port}: ")
 
 
+@pytest.mark.long  # starts a process for one error message
 def test_what_is_not_installed_is_named(replicas: SignalsReplicas, tmp_path: Path) -> None:
     for missing, settings in (("grpc", {}), ("kubernetes", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1"})):
         done = started(replicas, tmp_path, "--grpc-port=0", "--http-port=0", first=without(missing), **settings)

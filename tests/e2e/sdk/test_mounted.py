@@ -106,6 +106,7 @@ def test_a_fastapi_app_has_a_mesh_while_it_runs_and_handlers_below_a_path(tmp_pa
 
 
 @pytest.mark.parametrize("mounted", [SERVERS["uvicorn"]], ids=["uvicorn"], indirect=True)
+@pytest.mark.long  # tests/unit/sdk/test_asgi.py covers the disconnect
 def test_a_handler_whose_caller_hung_up_is_cancelled(mounted: Mounted) -> None:
     with socket.create_connection(("127.0.0.1", mounted.port), DEADLINE_SECONDS) as caller:
         caller.sendall(b"GET /slow HTTP/1.1\r\nHost: localhost\r\n\r\n")

@@ -18,8 +18,8 @@ from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
 VERSION = "0.10.4"
-WAYS = [Way.PATH, Way.PROXY, *(pytest.param(way, marks=pytest.mark.long) for way in (Way.HOST, Way.PORT))]
-"""The last two share their code with the proxy mode, except for reading the address."""
+WAYS = [Way.PATH, *(pytest.param(way, marks=pytest.mark.long) for way in (Way.PROXY, Way.HOST, Way.PORT))]
+"""The modes differ only in how the address is read, which tests/unit/sidecar/outbound/test_proxy.py covers."""
 
 
 class HttpbinPorts(NamedTuple):

@@ -130,7 +130,7 @@ def commented(text: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-@settings(max_examples=settings().max_examples // 3)  # each example parses several manifests
+@settings(max_examples=settings().max_examples // 2)  # each example parses several manifests
 @given(st.integers(0, 2**64), st.booleans())
 def test_in_and_out(seed: int, native: bool) -> None:
     text, found = Author(seed).manifest()
