@@ -164,3 +164,18 @@ async def test_event_for_an_exchange_without_a_binding_is_accepted(harness: Harn
     response = await checkout.publish("uploaded")
 
     assert (response.status, response.headers["Meshq-Subscribers"]) == (202, "0")
+
+
+async def test_durable_call_after_its_deadline_is_not_sent(harness: Harness) -> None:
+    checkout = await start_caller(harness)
+    response = await checkout.call("thumbnails", "POST /", headers=ASYNC | {"Meshq-Deadline": str(harness.now_ms)})
+    assert (response.error, await harness.depth("images")) == ("deadline", (0, 0))
+
+
+@pytest.mark.parametrize(("service", "reply_to"), [("thumbnails", "meshq.nobody"), ("tasks", "")])
+async def test_durable_call_has_a_placeholder_reply_address_except_for_celery(
+    harness: Harness, service: str, reply_to: str
+) -> None:
+    checkout = await start_caller(harness)
+    await checkout.send(service, "POST /resize", json={})
+    assert (await last_sent(harness, checkout))[0].reply_to == reply_to

@@ -110,3 +110,19 @@ async def test_learned_connection_limit_of_the_app_keeps_further_calls_available
     first.terminate()
     second = await harness.start("orders")
     assert len(second.app.requests) == 2
+
+
+async def test_report_counts_a_failed_call_and_a_requeued_one(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    checkout = await harness.start_client("checkout")
+    failing = checkout.call("orders", "POST /")
+    request = await orders.app.next_request()
+    checkout.call("orders", "POST /prefetched")
+    await harness.settle()
+
+    await orders.api("POST /v1/self/pause", json={})
+    request.reset()
+    assert (await failing).error == "bad-gateway"
+
+    work = (await next_report(harness, orders)).work["orders.v1"]
+    assert (work.failed, work.returned) == (1, 1)
