@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo check lint format clean
-.PHONY: test test-all unit contract e2e fault pythons chaos crashing hostile outage operations compat conformance migration
+.PHONY: test test-all unit contract contract-on e2e fault pythons chaos crashing hostile outage operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots pages figures proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes
@@ -70,6 +70,13 @@ e2e:  ## Run the end-to-end tests, including the extended ones
 fault:  ## Run the fault-injection tests, including the extended ones
 contract e2e fault: $(ready) need-all-test-tools
 	@MESHQ_TEST_LONG=1 $(pytest) tests/$@ $(ARGS)
+
+# The tests start the first rabbitmq-server and redis-server on the PATH. conda-forge's Valkey is also named redis-server.
+contract-on: $(ready) need-test-tools  ## Run the contract suites on conda-forge builds: SERVERS="rabbitmq-server=4.2 valkey-server"
+	@test -n "$(SERVERS)" || { echo 'make: name the packages, such as SERVERS="rabbitmq-server=4.2 redis-server=8"' >&2; exit 1; }
+	@micromamba create --quiet --yes --prefix $(CURDIR)/.venv/servers --override-channels --channel conda-forge $(SERVERS)
+	@PATH="$(CURDIR)/.venv/servers/bin:$$PATH" MESHQ_TEST_SERVERS=installed MESHQ_TEST_LONG=1 \
+		$(pytest) -m "not docker and not kubernetes" tests/contract $(ARGS)
 
 # uv finds or downloads each Python version.
 pythons: $(ready)  ## Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14"

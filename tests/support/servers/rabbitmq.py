@@ -237,13 +237,13 @@ def _split(url: str, default_port: int) -> tuple[list[tuple[str, int]], str, str
 
 
 def installed() -> Path | None:
-    """RabbitMQ's own start script. Debian's on the PATH is a wrapper that changes user and drops the environment, so the
-    script behind it is preferred."""
-    if not shutil.which("epmd") or not shutil.which("erl"):
+    """The start script of the first RabbitMQ on the PATH, or of Debian's, which is not on the PATH of every user."""
+    found = shutil.which("rabbitmq-server") or shutil.which("/usr/sbin/rabbitmq-server")
+    if not found or not shutil.which("epmd") or not shutil.which("erl"):
         return None
-    behind = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-    found = behind if behind.exists() else shutil.which("rabbitmq-server")
-    return Path(found) if found else None
+    # Debian and conda-forge link to a wrapper that changes the user or the directory. The real script is next to it.
+    target = Path(found).resolve()
+    return target.with_name("rabbitmq-server") if target.name == "rabbitmq-script-wrapper" else Path(found)
 
 
 class LocalNode:
