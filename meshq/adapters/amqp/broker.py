@@ -379,7 +379,7 @@ class AmqpBroker:
         return "" if self._replies is None else self._replies.key
 
     async def _consume_session(self, connection: FastConnection) -> None:
-        self.priorities = priorities_of(connection.server_properties)
+        self.priorities = priorities_of(connection.server_properties or {})
         declarer = Declarer(connection, self.user)
         self._declared = None
         declaring: list[asyncio.Future[None]] = []

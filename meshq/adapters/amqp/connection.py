@@ -64,7 +64,7 @@ class _Stream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's class is not a subclass of WriteTransport.
         cast(asyncio.WriteTransport, transport).set_write_buffer_limits(high=WRITE_HIGH_WATER)
-        self._connection._proto_connection_made(transport)
+        self._connection._proto_connection_made(cast(Any, transport))
 
     def data_received(self, data: bytes) -> None:
         self._connection._on_data_available(data)
@@ -137,10 +137,12 @@ class FastConnection(AsyncioConnection):
 
     async def _open_at(self, ip: str) -> "FastConnection":
         options = self.params.ssl_options
-        tls = {} if options is None else {"ssl": options.context, "server_hostname": options.server_hostname}
+        context, name = (None, None) if options is None else (options.context, options.server_hostname)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                await self._loop.create_connection(lambda: _Stream(self), ip, self.params.port, **tls)
+                await self._loop.create_connection(
+                    lambda: _Stream(self), ip, self.params.port, ssl=context, server_hostname=name
+                )
             if not await happens(self._handshake_over, LOGIN_TIMEOUT):
                 raise pika.exceptions.ConnectionOpenAborted
         except BaseException:

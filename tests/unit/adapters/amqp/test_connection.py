@@ -72,7 +72,7 @@ def test_nothing_between_pika_and_us_overrides_them() -> None:
         (pika.connection.Connection._terminate_stream, "self._error = error"),
         (pika.connection.Connection._close_channels, "self._channels[channel_number]"),
         (pika.channel.Channel.close, "for consumer_tag in list(self._consumers.keys())"),
-        (pika.connection.Connection._trim_frame_buffer, "self.bytes_received += byte_count"),
+        (pika.connection.Connection._on_data_available, "self.bytes_received += consumed_count"),
         (pika.connection.Connection._output_marshaled_frames, "self.bytes_sent += len(marshaled_frame)"),
     ],
 )

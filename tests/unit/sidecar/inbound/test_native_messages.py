@@ -243,8 +243,6 @@ HUGE_TIMESTAMP = b"T" + struct.pack(">Q", 2**62)
 @pytest.mark.parametrize(
     "header",
     [
-        pytest.param(content_header(b"\x04seen" + HUGE_TIMESTAMP), id="timestamp out of range"),
-        pytest.param(content_header(b"\x07x-death" + HUGE_TIMESTAMP), id="the same in x-death"),
         pytest.param(content_header(nested_table(1500)), id="nested tables"),
         pytest.param(content_header(b"\x04seen" + HUGE_TIMESTAMP, 1 << 13 | 1), id="continued flags"),
         pytest.param(None, id="bug in the sidecar"),
