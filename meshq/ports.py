@@ -627,14 +627,14 @@ class Clock(Protocol):
 
 
 class Spans(Protocol):
-    """Spans for a trace collector. A message belongs to the trace in its `traceparent`; unsampled traces are ignored.
-    Without a collector, None takes the place of this object."""
+    """Spans for a trace collector. A message belongs to the trace in its `traceparent`, or starts one if it has none.
+    Without a collector, None takes the place of this object, and trace headers are neither added nor changed."""
 
     def call(self, call: Call, ident: str) -> Call:
         """Begin the span of a call, which `sent` ends. Returns the call with that span's trace context."""
 
     def publish(self, headers: Headers, ident: str, event_topic: str) -> Headers:
-        """Like `call`, for an event with these fields, which may have no `traceparent` yet."""
+        """Like `call`, for an event with these headers."""
 
     def sent(self, ident: str, topic: str, code: str) -> None:
         """End the span: the sender has an answer or a receipt. `code` is a status, a mesh error code or `hung-up`."""

@@ -64,8 +64,20 @@ def spans(environment: Mapping[str, str], who: Mapping[str, str], clock: Clock, 
     if not any(environment.get(f"OTEL_EXPORTER_OTLP_{which}ENDPOINT") for which in ("", "TRACES_")):
         return None
     off = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
-    if off or environment.get("OTEL_TRACES_EXPORTER", "otlp").strip().lower() != "otlp":
+    exporters = {name.strip() for name in (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower().split(",")}
+    if off or "none" in exporters:
         return None
+    if unsupported := exporters - {"otlp"}:
+        logger.warning("OTEL_TRACES_EXPORTER: meshq ignores %s; it supports only otlp", ", ".join(sorted(unsupported)))
+    if "otlp" not in exporters:
+        return None
+    protocols = (environment.get(f"OTEL_EXPORTER_OTLP_{which}PROTOCOL") for which in ("TRACES_", ""))
+    if (protocol := next(filter(None, protocols), "http/protobuf")) != "http/protobuf":
+        logger.warning(
+            "meshq ignores the OTLP protocol %s and exports spans as http/protobuf: "
+            "set OTEL_EXPORTER_OTLP_TRACES_ENDPOINT to the collector's HTTP endpoint (usually port 4318)",
+            protocol,
+        )
     try:
         from meshq.adapters.tracing import OtelSpans
     except ModuleNotFoundError as missing:

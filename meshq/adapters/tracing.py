@@ -8,6 +8,9 @@ The spans of one message, all in the trace of its sender:
     retry          the delay before the next attempt
     dead, replay, result    moments without a duration
 
+A message without a valid `traceparent` starts a trace, at the first sidecar that has tracing enabled. The id of that
+trace is derived from the message id, so that all attempts share one trace and one sampling decision.
+
 Most messages are not sampled. They cost only a look at `traceparent`, or a sampling decision if that header is missing.
 They get no span, because one SDK span takes longer than everything else a sidecar does with a message.
 """
@@ -15,6 +18,7 @@ They get no span, because one SDK span takes longer than everything else a sidec
 import asyncio
 import threading
 from collections.abc import Hashable, Mapping
+from hashlib import blake2s
 
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
@@ -28,7 +32,7 @@ from opentelemetry.trace.propagation import set_span_in_context
 from meshq import __version__
 from meshq.core.call import Call
 from meshq.core.delivery import Again, Bury
-from meshq.core.http import Failed, Headers, HttpResponse, header, valid_traceparent
+from meshq.core.http import TRACE_CONTEXT, Failed, Headers, HttpResponse, header, valid_traceparent
 from meshq.core.journal import sent_ms
 from meshq.core.message import Request
 from meshq.ports import Clock
@@ -41,11 +45,12 @@ offset is the most accurate."""
 _FIELD = b"traceparent"
 
 Attributes = dict[str, str | int]
+Parent = bytes | int
+"""A valid `traceparent`, or the id of the trace to start."""
 
 
 class _Ids(RandomIdGenerator):
-    """Gives the SDK a trace id that was chosen beforehand, because the sampling decision was already made on that
-    id."""
+    """Gives the SDK a trace id that was chosen beforehand, because the sampling decision was made on that id."""
 
     trace_id = 0
 
@@ -58,7 +63,6 @@ class OtelSpans:
 
     def __init__(self, resource: Mapping[str, str], clock: Clock, system: str) -> None:
         self._ids = _Ids()
-        self._random = RandomIdGenerator()
         self._provider = TracerProvider(
             resource=Resource.create(resource), id_generator=self._ids, shutdown_on_exit=False
         )
@@ -82,9 +86,9 @@ class OtelSpans:
     # --- sending --------------------------------------------------------------------------------------------------------
 
     def call(self, call: Call, ident: str) -> Call:
-        parent = None if call.needs_trace else header(call.headers, _FIELD)
+        parent = _parent(call.headers, ident)
         if not self._is_sampled(parent):
-            return call if parent is not None else call._replace(headers=self._rooted(call.headers), needs_trace=False)
+            return call if isinstance(parent, bytes) else call._replace(headers=self._unsampled(call.headers, parent))
         operation, service = "call" if call.durable is None else "send", call.address.service
         kind = SpanKind.CLIENT if call.durable is None else SpanKind.PRODUCER
         attributes: Attributes = {
@@ -94,36 +98,36 @@ class OtelSpans:
             "url.path": call.target.partition(b"?")[0].decode("latin-1"),
         }
         headers = self._send(call.headers, parent, ident, f"{operation} {service}", kind, attributes)
-        return call._replace(headers=headers, needs_trace=False)
+        return call._replace(headers=headers)
 
     def publish(self, headers: Headers, ident: str, event_topic: str) -> Headers:
-        parent = header(headers, _FIELD)
+        parent = _parent(headers, ident)
         if not self._is_sampled(parent):
-            return headers if parent is not None else self._rooted(headers)
+            return self._unsampled(headers, parent)
         attributes: Attributes = {"messaging.operation.name": "publish"}
         return self._send(headers, parent, ident, f"publish {event_topic}", SpanKind.PRODUCER, attributes)
 
     def _send(
-        self, headers: Headers, parent: bytes | None, ident: str, name: str, kind: SpanKind, attributes: Attributes
+        self, headers: Headers, parent: Parent, ident: str, name: str, kind: SpanKind, attributes: Attributes
     ) -> Headers:
         attributes |= {"messaging.message.id": ident, "messaging.operation.type": "send"}
         span = self._begin(parent, name, kind, attributes)
         if span is None:
-            return headers if parent is not None else self._rooted(headers)
+            return self._unsampled(headers, parent)
         self._sent[ident] = span
-        return _with(headers, span)
+        return _with(headers, parent, span)
 
-    def _is_sampled(self, parent: bytes | None) -> bool:
-        """The sampling decision, as far as it is known without a span. If `parent` is None, this picks the id of a new
-        trace."""
-        if parent is not None:
+    def _is_sampled(self, parent: Parent) -> bool:
+        """The sampling decision, as far as it is known without a span."""
+        if isinstance(parent, bytes):
             return not self._heeds_parents or parent[53:55] != b"00"
-        self._ids.trace_id = trace_id = self._random.generate_trace_id()
-        return bool(self._sampler.should_sample(None, trace_id, "").decision.is_sampled())
+        return bool(self._sampler.should_sample(None, parent, "").decision.is_sampled())
 
-    def _rooted(self, headers: Headers) -> Headers:
-        """Add an unsampled `traceparent` with the trace id that `_is_sampled` picked last."""
-        return [*headers, (_FIELD, _traceparent(self._ids.trace_id, self._random.generate_span_id(), 0))]
+    def _unsampled(self, headers: Headers, parent: Parent) -> Headers:
+        """The headers of a message without a span. A new trace carries the decision not to sample it."""
+        if isinstance(parent, bytes):
+            return headers
+        return _replace_parent(headers, parent, _traceparent(parent, self._ids.generate_span_id(), 0))
 
     def sent(self, ident: str, topic: str, code: str) -> None:
         span = self._sent.pop(ident, None)
@@ -140,9 +144,11 @@ class OtelSpans:
     # --- receiving ------------------------------------------------------------------------------------------------------
 
     def start(self, which: Hashable, request: Request, topic: str, fetched: float) -> Request:
-        parent = header(request.headers, _FIELD)
-        if parent is None or not self._is_sampled(parent) or not valid_traceparent(parent):
-            return request
+        parent = _parent(request.headers, request.id)
+        if not self._is_sampled(parent):
+            if isinstance(parent, bytes):
+                return request
+            return request._replace(headers=self._unsampled(request.headers, parent))
         kind = SpanKind.CONSUMER if request.durable else SpanKind.SERVER
         now = self._ns(self._clock.monotonic())
         span = self._begin(parent, f"handle {topic}", kind, _of(request, topic), now)
@@ -150,7 +156,7 @@ class OtelSpans:
             return request
         self._wait(parent, request, topic, self._ns(fetched), now)
         self._tried[which] = span
-        return request._replace(headers=_with(request.headers, span))
+        return request._replace(headers=_with(request.headers, parent, span))
 
     def tried(
         self, which: Hashable, request: Request, topic: str, outcome: HttpResponse | Failed, then: object
@@ -167,12 +173,12 @@ class OtelSpans:
             _fail(span, outcome.failure.value, outcome.detail)
         span.end(now)
         if isinstance(then, Again):
-            parent, attributes = header(request.headers, _FIELD), _of(request, topic)
+            parent, attributes = _parent(request.headers, request.id), _of(request, topic)
             held = self._begin(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
             if held is not None:
                 held.end(now + then.delay * 10**9)
 
-    def _wait(self, parent: bytes | None, request: Request, topic: str, fetched: int, now: int) -> None:
+    def _wait(self, parent: Parent, request: Request, topic: str, fetched: int, now: int) -> None:
         """The time of a requeue is unknown, so the wait of a retried or replayed message starts at its fetch."""
         since = sent_ms(request) if request.attempt == 1 and not request.replays else None
         began = fetched if since is None else min(since * 10**6, fetched)
@@ -183,10 +189,7 @@ class OtelSpans:
 
     def happened(self, headers: Headers, what: str, topic: str, ident: str, failed: str = "") -> None:
         attributes: Attributes = {"messaging.message.id": ident, "messaging.destination.name": topic}
-        parent = header(headers, _FIELD)
-        span = (
-            self._begin(parent, f"{what} {topic}", SpanKind.INTERNAL, attributes) if valid_traceparent(parent) else None
-        )
+        span = self._begin(_parent(headers, ident), f"{what} {topic}", SpanKind.INTERNAL, attributes)
         if span is not None:
             if failed:
                 _fail(span, what, failed)
@@ -195,11 +198,13 @@ class OtelSpans:
     # --- spans ----------------------------------------------------------------------------------------------------------
 
     def _begin(
-        self, parent: bytes | None, name: str, kind: SpanKind, attributes: Attributes, at: int | None = None
+        self, parent: Parent, name: str, kind: SpanKind, attributes: Attributes, at: int | None = None
     ) -> Span | None:
-        """None if the span is not sampled. Without `parent`, start a trace with the id that `_is_sampled` picked."""
+        """None if the span is not sampled."""
         context = None
-        if parent is not None:
+        if isinstance(parent, int):
+            self._ids.trace_id = parent
+        else:
             flags = int(parent[53:55], 16)
             if self._heeds_parents and not flags & TraceFlags.SAMPLED:
                 return None
@@ -238,11 +243,23 @@ def _fail(span: Span, kind: str, detail: str = "") -> None:
     span.set_status(Status(StatusCode.ERROR, detail or None))
 
 
-def _with(headers: Headers, span: Span) -> Headers:
+def _parent(headers: Headers, message_id: str) -> Parent:
+    value = header(headers, _FIELD)
+    if value is not None and valid_traceparent(value):
+        return value
+    return int.from_bytes(blake2s(message_id.encode(), digest_size=16).digest())
+
+
+def _with(headers: Headers, parent: Parent, span: Span) -> Headers:
     """The headers with a `traceparent` that names `span` as the parent."""
     context = span.get_span_context()
-    own = (_FIELD, _traceparent(context.trace_id, context.span_id, context.trace_flags))
-    return [*(field for field in headers if field[0].lower() != _FIELD), own]
+    return _replace_parent(headers, parent, _traceparent(context.trace_id, context.span_id, context.trace_flags))
+
+
+def _replace_parent(headers: Headers, parent: Parent, traceparent: bytes) -> Headers:
+    """A new trace also drops `tracestate` (W3C Trace Context, section 4.2)."""
+    dropped = (_FIELD,) if isinstance(parent, bytes) else TRACE_CONTEXT
+    return [*(field for field in headers if field[0].lower() not in dropped), (_FIELD, traceparent)]
 
 
 def _traceparent(trace_id: int, span_id: int, flags: int) -> bytes:

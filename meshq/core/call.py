@@ -23,8 +23,6 @@ from meshq.core.http import (
     carry,
     carry_response,
     is_path,
-    root_traceparent,
-    valid_traceparent,
 )
 from meshq.core.message import MAX_KEY, Fault, Response
 from meshq.core.names import BadName
@@ -50,13 +48,12 @@ class Call(NamedTuple):
     method: str
     target: bytes
     headers: Headers
-    """End-to-end fields, with a `traceparent` unless `needs_trace`."""
+    """End-to-end headers."""
     body: bytes | None
     timeout_ms: int | None
     """None: the caller set no timeout."""
     deadline_ms: int | None
     """The caller's own deadline, mesh time."""
-    needs_trace: bool
     route: str = ""
     """How the call reached the sidecar, for metrics."""
     key: str = ""
@@ -73,17 +70,12 @@ class Call(NamedTuple):
 def without_content(call: Call) -> Call:
     """The call without its fields and body, which its message now holds."""
     return Call(
-        call.address, call.method, call.target, _NO_FIELDS, None, None, None, False, call.route, call.key, call.priority,
+        call.address, call.method, call.target, _NO_FIELDS, None, None, None, call.route, call.key, call.priority,
         call.durable,
     )  # fmt: skip
 
 
 _NO_FIELDS: Headers = []
-
-
-def traced(call: Call, random: bytes) -> Headers:
-    """The fields with a new trace, made of 24 random bytes."""
-    return [*call.headers, (b"traceparent", root_traceparent(random))]
 
 
 def as_response(message: Response | Fault, method: str) -> HttpResponse:
@@ -150,10 +142,6 @@ def read_call(
     if b"host" not in noted:  # HTTP/1.0, or the SDK's link
         headers = [(b"Host", b"localhost"), *headers]
     selector, timeout_ms, deadline_ms, key, priority = _controlled(control) if control else (None, None, None, "", None)
-    trace = noted.get(b"traceparent")
-    needs_trace = not valid_traceparent(trace)
-    if needs_trace and trace is not None:
-        headers = [field for field in headers if field[0].lower() not in (b"traceparent", b"tracestate")]
     return Call(
         address if selector is None else Address(address.service, selector),
         request.method.decode("ascii"),
@@ -162,7 +150,6 @@ def read_call(
         request.body,
         timeout_ms,
         deadline_ms,
-        needs_trace,
         route,
         key,
         priority,

@@ -230,6 +230,8 @@ _NOT_NAMED_AWAY = frozenset(
 )
 """Fields that `Connection` may not remove, because they identify the caller or frame its body."""
 
+TRACE_CONTEXT = frozenset({b"traceparent", b"tracestate"})
+"""The headers of W3C Trace Context."""
 _TRACE_FIELDS = rb"-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
 # Version 00 ends after these fields; later versions may continue after a hyphen; ff is invalid.
 _TRACEPARENT = re.compile(rb"00" + _TRACE_FIELDS + rb"|(?!00|ff)[0-9a-f]{2}" + _TRACE_FIELDS + rb"(-.*)?")
@@ -307,12 +309,6 @@ def _without(headers: Headers, named: list[bytes]) -> Headers:
 def valid_traceparent(value: bytes | None) -> bool:
     """W3C Trace Context level 1, section 3.2."""
     return value is not None and len(value) <= 200 and _TRACEPARENT.fullmatch(value) is not None
-
-
-def root_traceparent(random: bytes) -> bytes:
-    """A new, sampled trace from 24 random bytes."""
-    trace, span = random[:16].hex(), random[16:24].hex()
-    return b"00-%b-%b-01" % (trace.encode(), span.encode())
 
 
 _LINKS = frozenset({b"location", b"content-location"})

@@ -54,12 +54,14 @@ version.
       f   word  a result: the reason of the request's dead letter; absent if there is none
       b   bin   a result: the callback of its request, which the id proves (meshq.core.results)
       p   word  a result: the `traceparent` of its request
+      g   str   a result with a callback: the `tracestate` of its request, at most MAX_TRACE_LIST printable characters
+      a   str   a result with a callback: the `baggage` of its request, likewise
     fault
       c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
       t   str   detail, for people
       r   bool  whether repeating the request may succeed
       y   word  the source of the fault
-      f, b, p   as in a response
+      f, b, p, g, a   as in a response
     dead letter; its payload is the unchanged body of the broker message that nobody could handle
       c   word  reason, as in meshq.core.dead
       t   str   detail, for people
@@ -97,6 +99,8 @@ MAX_RECORDS = 1000
 MAX_EXCERPT = 1024
 MAX_KEY = 200
 MAX_AGAIN = 4096
+MAX_TRACE_LIST = 8192
+"""The size up to which W3C Baggage (section 3.3.2) requires propagation."""
 
 _PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
@@ -176,6 +180,8 @@ class Response(NamedTuple):
     failed: str = ""
     callback: bytes = b""
     trace: str = ""
+    tracestate: str = ""
+    baggage: str = ""
 
 
 class Fault(NamedTuple):
@@ -187,6 +193,8 @@ class Fault(NamedTuple):
     failed: str = ""
     callback: bytes = b""
     trace: str = ""
+    tracestate: str = ""
+    baggage: str = ""
 
     def as_problem(self) -> Problem:
         return Problem(self.code, self.detail, self.retryable)
@@ -226,8 +234,8 @@ _REQUEST = _sparse(
     z="mirrored", l="replay_ms", g="passed_on", u="prefix", t="broke", q="unversioned",
 )  # fmt: skip
 _DURABLE = _sparse(Request, a="accepted_ms", v="event", b="callback", r="answer_to", j="replays", y="again")
-_RESPONSE = _sparse(Response, n="attempt", f="failed", b="callback", p="trace")
-_FAULT = _sparse(Fault, y="served_by", f="failed", b="callback", p="trace")
+_RESPONSE = _sparse(Response, n="attempt", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
+_FAULT = _sparse(Fault, y="served_by", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
 _DEAD_LETTER = _sparse(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="whole")
 
 
@@ -414,12 +422,25 @@ def _response(ident: str, fields: dict[str, Any], payload: bytes) -> Response:
     return Response(ident, status, read_headers(get("h")), payload, served_by, attempt, *_result(fields))
 
 
-def _result(fields: dict[str, Any]) -> tuple[str, bytes, str]:
+def _result(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
     return (
         _plain(fields["f"], "f", 63) if "f" in fields else "",
         _path(fields["b"], "b") if "b" in fields else b"",
         _plain(fields["p"], "p", 200) if "p" in fields else "",
+        _trace_list(fields["g"], "g") if "g" in fields else "",
+        _trace_list(fields["a"], "a") if "a" in fields else "",
     )
+
+
+def is_trace_list(text: str) -> bool:
+    """Whether a result can carry this value of `tracestate` or `baggage`."""
+    return len(text) <= MAX_TRACE_LIST and text.isascii() and text.replace("\t", "").isprintable()
+
+
+def _trace_list(value: Any, name: str) -> str:
+    if not isinstance(value, str) or not is_trace_list(value):
+        raise DecodeError(f"field {name} is not printable ASCII of at most {MAX_TRACE_LIST} characters")
+    return value
 
 
 _CODES = {code.value: code for code in Code}

@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-from meshq.core.http import Headers, HttpResponse, are_names, carry_response, header, is_path
+from meshq.core.http import TRACE_CONTEXT, Headers, HttpResponse, are_names, carry_response, header, is_path
 
 MAX_HEADERS = 100
 LONGEST_NAME = 100
@@ -141,7 +141,8 @@ def properties(headers: Headers) -> dict[str, Any]:
             if text.isascii() and text.isdigit() and len(text) <= 20 and int(text) in _NUMBERS[known]:
                 found[known] = int(text)
         elif lowered not in _LEFT_OUT and len(name) <= 255:
-            shown = name.decode("latin-1")
+            # AMQP header names are case-sensitive, and OpenTelemetry looks these up in lower case.
+            shown = (lowered if lowered in TRACE_CONTEXT or lowered == b"baggage" else name).decode("latin-1")
             table[shown] = f"{table[shown]}, {text}" if shown in table else text
     return found
 

@@ -4,6 +4,7 @@ A result may come back days later, to another instance, when stores have forgott
 itself proves that this service made the call: it ends with a MAC over the called service and the callback path, which
 only the calling service can compute. No other source of these two values is trusted."""
 
+import re
 from hashlib import blake2b
 from hmac import compare_digest
 
@@ -12,7 +13,7 @@ from meshq.core.call import as_response
 from meshq.core.delivery import Bury
 from meshq.core.errors import TABLE, Code, Problem
 from meshq.core.http import HttpResponse, carry_response, error_code, header
-from meshq.core.message import Fault, Request, Response, encode_fault, encode_response
+from meshq.core.message import Fault, Request, Response, encode_fault, encode_response, is_trace_list
 
 _CODES = {
     dead.DEADLINE: Code.DEADLINE,
@@ -32,16 +33,26 @@ def failed(request: Request, why: Bury, served_by: str) -> bytes:
 
 def done(request: Request, answer: HttpResponse | Problem, served_by: str, reason: str = "") -> bytes:
     """The result as a record. `reason`: why the call became a dead letter, if it did."""
-    trace = (header(request.headers, b"traceparent") or b"")[:200].decode("latin-1")
+    outcome = (reason, request.callback, *_trace_headers(request))
     if isinstance(answer, Problem):
         retryable = TABLE[answer.code].retryable if answer.retryable is None else answer.retryable
-        fault = Fault(request.id, answer.code, answer.detail, retryable, served_by, reason, request.callback, trace)
-        return encode_fault(fault)
+        return encode_fault(Fault(request.id, answer.code, answer.detail, retryable, served_by, *outcome))
     headers = carry_response(answer.headers, request.method == "HEAD" or answer.status == 304)
-    response = Response(
-        request.id, answer.status, headers, answer.body, served_by, request.attempt, reason, request.callback, trace
-    )
+    response = Response(request.id, answer.status, headers, answer.body, served_by, request.attempt, *outcome)
     return encode_response(response)
+
+
+def _trace_headers(request: Request) -> tuple[str, str, str]:
+    """The request's `traceparent`, `tracestate` and `baggage`, each "" if it would make the result undecodable."""
+
+    def for_callback(wanted: bytes) -> str:
+        text = b",".join([value for name, value in request.headers if name.lower() == wanted]).decode("latin-1")
+        return text if is_trace_list(text) else ""
+
+    trace = (header(request.headers, b"traceparent") or b"").decode("latin-1")
+    if not re.fullmatch("[!-~]{0,200}", trace):
+        trace = ""
+    return (trace, for_callback(b"tracestate"), for_callback(b"baggage")) if request.callback else (trace, "", "")
 
 
 CANCELLED = "cancelled"
@@ -68,8 +79,8 @@ def as_callback(message: Response | Fault, called: str, accepted_ms: int) -> Req
     if error := error_code(answer):
         headers.append((b"Meshq-Request-Error", error.encode()))
     headers += [(b"Meshq-Request-Id", message.id.encode()), (b"Meshq-Request-Code", b"%d" % answer.status)]
-    if message.trace:
-        headers.append((b"traceparent", message.trace.encode()))
+    trace = {b"traceparent": message.trace, b"tracestate": message.tracestate, b"baggage": message.baggage}
+    headers += [(name, value.encode()) for name, value in trace.items() if value]
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a replay
     # may still succeed.
     ident = f"{message.id[:55]}-{'failed' if message.failed else 'callback'}"

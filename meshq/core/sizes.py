@@ -46,7 +46,8 @@ def _less(record: Message, size: int, largest: int) -> Message:
         case Response():
             detail = f"the answer ({record.status}) has {size} bytes, and {_limit(largest)}"
             fault = Fault(record.id, Code.BAD_GATEWAY, detail, False, record.served_by)
-            return fault._replace(failed=record.failed, callback=record.callback, trace=record.trace)
+            fault = fault._replace(failed=record.failed, callback=record.callback, trace=record.trace)
+            return fault._replace(tracestate=record.tracestate, baggage=record.baggage)
         case DeadLetter():
             whole = len(record.body)
             detail = f"{record.detail} (only the beginning of its {whole} bytes is kept: {_limit(largest)})"

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from meshq.core.call import MAX_CALLBACK
 from meshq.core.errors import Code
 from meshq.core.hosts import is_address
-from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, header, is_path
+from meshq.core.http import TRACE_CONTEXT, Failed, Failure, Headers, HttpRequest, HttpResponse, header, is_path
 from meshq.core.message import Request
 from meshq.core.sizes import Memory
 from meshq.gateway.matching import normal_path
@@ -41,7 +41,7 @@ TIMEOUT = 15.0
 
 _URL = re.compile(rb"(https?)://([a-z0-9.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?(/.*)?", re.IGNORECASE)
 _SECRET = re.compile(r"whsec_([A-Za-z0-9+/]+=*)\s*")
-_TOLD = frozenset({b"content-type", b"content-encoding"})
+_TOLD = frozenset({b"content-type", b"content-encoding"}) | TRACE_CONTEXT
 _FATE = b"meshq-request-"
 
 

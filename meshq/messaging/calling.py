@@ -16,7 +16,7 @@ from types import MethodType
 from typing import Any
 
 from meshq.core import topology
-from meshq.core.call import DEFAULT_TIMEOUT_MS, Call, Durable, traced, without_content
+from meshq.core.call import DEFAULT_TIMEOUT_MS, Call, Durable, without_content
 from meshq.core.celery import as_task
 from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import HttpResponse
@@ -137,7 +137,7 @@ class Caller:
             ident,
             call.method,
             call.target,
-            traced(call, self._fresh(24)) if call.needs_trace else call.headers,
+            call.headers,
             call.body,
             self.sender.service,
             route.selector,
@@ -193,8 +193,7 @@ class Caller:
                 f"{worker.service} is a plain AMQP client (MESHQ_CALL), and a message has no method: call it with POST"
             )
             raise refuse(Code.BAD_REQUEST, detail)
-        headers = traced(call, self._fresh(24)) if call.needs_trace else call.headers
-        key, told = as_question(headers, call.target, worker, self.sender.service, now_ms)
+        key, told = as_question(call.headers, call.target, worker, self.sender.service, now_ms)
         durable = call.durable
         if durable is None:
             told["correlation_id"] = ident

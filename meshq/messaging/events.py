@@ -28,17 +28,17 @@ from meshq.core.cloudevents import (
 )
 from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import (
+    TRACE_CONTEXT,
     Carried,
     Headers,
     HttpRequest,
     HttpResponse,
     header,
     method_not_allowed,
-    root_traceparent,
-    valid_traceparent,
 )
 from meshq.core.message import Request, encode_request
 from meshq.core.names import BadName, EventAddress, parse_event
+from meshq.core.plain import properties
 from meshq.core.sinks import ORDERING, Sink, as_plain, place_of
 from meshq.messaging.handover import Fate, Handover
 from meshq.messaging.sender import Sender
@@ -146,12 +146,7 @@ class Publishing:
 
     def _common(self, carried: Carried) -> Headers:
         """The fields for subscribers. Host named this sidecar, so they get a neutral one."""
-        traced = valid_traceparent(carried.noted.get(b"traceparent"))
-        left = (b"host",) if traced else (b"host", b"traceparent", b"tracestate")
-        common = [(b"Host", b"localhost"), *(field for field in carried.headers if field[0].lower() not in left)]
-        if not traced and self._sender.spans is None:  # with spans, each event gets its own traceparent
-            common.append((b"traceparent", root_traceparent(self._fresh(24))))
-        return common
+        return [(b"Host", b"localhost"), *(field for field in carried.headers if field[0].lower() != b"host")]
 
     def _publication(self, event: EncodedEvent, ident: str, key: str, post: _Post) -> Publication:
         """Raises Refused."""
@@ -193,8 +188,10 @@ class Publishing:
         if key:
             told["headers"][ORDERING] = key
         if self._sender.spans is not None:
-            traced = header(self._sender.spans.publish(event.headers, ident, sink.event.topic), b"traceparent")
-            told["headers"]["traceparent"] = (traced or b"").decode()
+            traced = self._sender.spans.publish(event.headers, ident, sink.event.topic)
+            for name in TRACE_CONTEXT:
+                told["headers"].pop(name.decode(), None)
+            told["headers"] |= properties([field for field in traced if field[0].lower() in TRACE_CONTEXT])["headers"]
         return Publication(
             sink.exchange, routing_key, body, message_id, "event", "", None, post.priority, told, deadline_ms
         )

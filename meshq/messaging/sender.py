@@ -126,7 +126,7 @@ PAGE = 4096
 
 
 class Randomness:
-    """Random bytes for ids and traces, fetched a page at a time: a system call for each id would cost more than the
+    """Random bytes for ids, fetched a page at a time: a system call for each id would cost more than the
     rest of its message."""
 
     def __init__(self) -> None:

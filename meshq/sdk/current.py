@@ -24,7 +24,7 @@ from meshq.core.http import SAFE_METHODS, Headers, HttpRequest
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_PASSED_ON = ("tracestate", "baggage")
+_PASSED_ON = ("traceparent", "tracestate", "baggage")
 MOST_OWED = 100
 """When the list of owed calls reaches this length, the awaited ones are dropped."""
 
@@ -45,11 +45,7 @@ class Nested:
 
     def fields(self, *, waited: bool) -> Headers:
         """The fields that a call inherits: the trace, and for a waited call the deadline."""
-        found: Headers = []
-        trace = self._fields.get("traceparent")
-        if trace is not None:
-            found.append((b"traceparent", trace.encode()))
-            found += [(name.encode(), self._fields[name].encode()) for name in _PASSED_ON if name in self._fields]
+        found = [(name.encode(), self._fields[name].encode()) for name in _PASSED_ON if name in self._fields]
         if waited and "meshq-deadline" in self._fields:
             found.append((b"Meshq-Deadline", self._fields["meshq-deadline"].encode()))
         return found

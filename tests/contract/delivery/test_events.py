@@ -64,17 +64,17 @@ async def test_event_is_delivered_with_its_body_headers_and_cloudevents_defaults
     assert {name: request.headers.get(name) for name in expected} == expected
     assert "Idempotency-Key" not in request.headers
     assert before_ms <= round(datetime.fromisoformat(request.headers["ce-time"]).timestamp() * 1000) <= harness.now_ms
-    assert request.headers["traceparent"].startswith("00-")
+    assert "traceparent" not in request.headers
 
 
-@pytest.mark.parametrize(("traceparent", "is_kept"), [(TRACEPARENT, True), ("invalid", False)])
-async def test_trace_context_is_forwarded_only_if_valid(harness: Harness, traceparent: str, is_kept: bool) -> None:
+@pytest.mark.parametrize("traceparent", [TRACEPARENT, "invalid"])
+async def test_trace_context_is_forwarded_unchanged(harness: Harness, traceparent: str) -> None:
     shop = await start_subscriber(harness, subscription())
 
     await shop.publish(EVENT, headers={"traceparent": traceparent, "tracestate": "a=b"})
 
     (request,) = await received(harness, 1, shop)
-    assert (request.headers["traceparent"] == traceparent, "tracestate" in request.headers) == (is_kept, is_kept)
+    assert (request.headers["traceparent"], request.headers["tracestate"]) == (traceparent, "a=b")
     assert request.body == b""
 
 

@@ -65,7 +65,6 @@ def test_call_reaches_the_app_with_exactly_the_mesh_headers(services: Services) 
     assert answer.headers["Meshq-Served-By"].startswith("orders/1.4.0/")
     (request,) = services.orders.app.handled("/headers?a=%20b")
     assert request.headers.pop("meshq-deadline").isdigit()
-    assert request.headers.pop("traceparent").startswith("00-")
     assert request.headers == {
         "host": f"{LOOPBACK}:{services.shop.port}",
         "x-forwarded-prefix": "/v1/call/orders@1",

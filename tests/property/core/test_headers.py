@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.http import HOP_BY_HOP, Headers, carry, carry_response, header, root_traceparent, valid_traceparent
+from meshq.core.http import HOP_BY_HOP, Headers, carry, carry_response, header, valid_traceparent
 
 NOTED = [b"host", b"origin", b"traceparent", b"idempotency-key"]
 some = [
@@ -66,8 +66,3 @@ def test_a_response_has_at_most_its_lengths_more(headers: Headers, keep: bool) -
 @given(st.binary(max_size=120))
 def test_any_traceparent_is_judged(value: bytes) -> None:
     assert valid_traceparent(value) in (True, False)
-
-
-@given(st.binary(min_size=24, max_size=24).filter(lambda b: any(b[:16]) and any(b[16:])))
-def test_a_root_is_valid(random: bytes) -> None:
-    assert valid_traceparent(root_traceparent(random))

@@ -2,8 +2,11 @@
 
 import asyncio
 import os
+from functools import partial
 
 import pytest
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from meshq.adapters import choose
 from meshq.adapters.clock import ManualClock
@@ -11,7 +14,9 @@ from meshq.core.call import read_call
 from meshq.core.http import HttpRequest, header
 from meshq.core.selectors import parse_address
 from meshq.ports import Spans
+from meshq_sidecar.app import Sidecar
 from tests.support.fakes.collector import collecting
+from tests.support.harness import AppRequest, Harness
 
 NOWHERE = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
 WHO = {"service.name": "shop"}
@@ -21,7 +26,6 @@ def flags(spans: Spans, *headers: tuple[bytes, bytes]) -> str:
     """Those of the `traceparent` that a call leaves with."""
     call = spans.call(read_call(HttpRequest(b"GET", b"/", [*headers], None), parse_address("orders"), b"/"), "id")
     spans.sent("id", "orders.v1", "200")
-    assert not call.needs_trace
     return (header(call.headers, b"traceparent") or b"").decode()[-2:]
 
 
@@ -62,3 +66,71 @@ def test_who_decides(
 )
 def test_there_are_none_without_a_collector(environment: dict[str, str]) -> None:
     assert choose.spans(environment, WHO, ManualClock()) is None
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "is_enabled"),
+    [
+        ("OTEL_TRACES_EXPORTER", "zipkin", False),
+        ("OTEL_TRACES_EXPORTER", "console,otlp", True),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", True),
+    ],
+)
+def test_unsupported_exporter_setting_is_logged(
+    caplog: pytest.LogCaptureFixture, variable: str, value: str, is_enabled: bool
+) -> None:
+    spans = choose.spans(NOWHERE | {variable: value}, WHO, ManualClock())
+
+    assert (spans is not None, value.partition(",")[0] in caplog.text) == (is_enabled, True)
+    if spans is not None:
+        asyncio.run(spans.close())
+
+
+UNSAMPLED = {"traceparent": f"00-{7:032x}-{7:016x}-00", "tracestate": "a=1, b=2", "baggage": "user=7"}
+INVALID = {"traceparent": "not a trace", "tracestate": "a=1"}
+
+
+def trace_headers(request: AppRequest) -> dict[str, str]:
+    return {name: request.headers[name] for name in UNSAMPLED if name in request.headers}
+
+
+@pytest.mark.parametrize("sent", [{}, UNSAMPLED, INVALID], ids=["none", "unsampled", "invalid"])
+async def test_trace_headers_are_unchanged_without_tracing(harness: Harness, sent: dict[str, str]) -> None:
+    orders, shop = await harness.start("orders"), await harness.start("shop")
+
+    shop.call("orders", headers=sent)
+    call = await orders.app.next_request()
+    call.respond(200)
+    await shop.send("orders", headers=sent | {"Meshq-Callback": "/done"})
+    (attempt := await orders.app.next_request()).respond(503)
+    (retry := await orders.app.next_request()).respond(200)
+    callback = await shop.app.next_request()
+
+    assert [trace_headers(request) for request in (call, attempt, retry)] == [sent] * 3
+    assert trace_headers(callback) == ({"tracestate": "a=1"} if sent is INVALID else sent)
+
+
+@pytest.mark.parametrize("sent", [{}, INVALID], ids=["none", "invalid"])
+@pytest.mark.parametrize(("ratio", "is_sampled"), [("0", False), ("1", True)])
+async def test_receiver_starts_one_trace_for_all_attempts_of_untraced_message(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, sent: dict[str, str], ratio: str, is_sampled: bool
+) -> None:
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", ratio)
+    exporter = InMemorySpanExporter()
+    monkeypatch.setattr("meshq.adapters.tracing.OTLPSpanExporter", lambda: exporter)
+    monkeypatch.setattr("meshq.adapters.tracing.BatchSpanProcessor", SimpleSpanProcessor)
+    shop = await harness.start_client("shop")
+    spans = choose.spans(NOWHERE, WHO, harness.clock)
+    monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, spans=spans))
+    orders = await harness.start("orders")
+
+    await shop.send("orders", headers=sent)
+    (attempt := await orders.app.next_request()).respond(503)
+    retry = await orders.app.next_request()
+
+    _, trace_id, _, trace_flags = attempt.headers["traceparent"].split("-")
+    assert (int(trace_flags, 16) & 1, "tracestate" in attempt.headers) == (is_sampled, False)
+    assert trace_id in retry.headers["traceparent"]
+    exported = {f"{span.context.trace_id:032x}" for span in exporter.get_finished_spans()}
+    assert exported == ({trace_id} if is_sampled else set())

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.http import Headers, carry, carry_response, root_traceparent, valid_traceparent
+from meshq.core.http import Headers, carry, carry_response, valid_traceparent
 
 HOP_BY_HOP = [
     b"Connection", b"Keep-Alive", b"Proxy-Connection", b"TE", b"Trailer", b"Transfer-Encoding", b"Upgrade", b"Proxy-Authorization",
@@ -118,9 +118,3 @@ def test_a_trace_that_goes_on(value: bytes) -> None:
 )
 def test_a_trace_that_begins_anew(value: bytes | None) -> None:
     assert not valid_traceparent(value)
-
-
-def test_a_root_is_valid_and_sampled() -> None:
-    root = root_traceparent(bytes(range(24)))
-    assert root == b"00-000102030405060708090a0b0c0d0e0f-1011121314151617-01"
-    assert valid_traceparent(root)

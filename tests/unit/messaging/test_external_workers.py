@@ -55,13 +55,14 @@ def milliseconds(timestamp: str) -> int:
 async def test_call_keeps_its_key_priority_deadline_and_trace(harness: Harness, mode: dict[str, str]) -> None:
     checkout = await start_caller(harness)
     headers = {"Meshq-Key": "a", "Meshq-Priority": "high", "Meshq-Deadline": str(harness.now_ms + 5000)}
+    headers["Traceparent"] = f"00-{'1' * 32}-{'2' * 16}-00"
 
     checkout.call("thumbnails", "POST /resize", headers=mode | headers, body=b"7")
 
     sent, properties = await last_sent(harness, checkout)
     assert (sent.exchange, sent.key, sent.body, sent.priority, sent.expiration_ms) == ("", "images", b"7", 8, 5000)
     assert (properties["correlation_id"], properties["headers"]["meshq-key"]) == (sent.message_id, "a")
-    assert "traceparent" in properties["headers"]
+    assert properties["headers"]["traceparent"] == headers["Traceparent"]
     assert (sent.reply_to == topology.answer_queue(checkout.broker.reply_to)) == (not mode)
 
 

@@ -61,23 +61,10 @@ async def test_call_returns_the_response_of_the_app(harness: Harness) -> None:
     assert await checkout.metric("meshq_outbound_request_seconds_sum") == pytest.approx(3)
 
 
-@pytest.mark.parametrize("headers", [{}, ASYNC])
-async def test_call_starts_a_trace_unless_it_continues_one(harness: Harness, headers: dict[str, str]) -> None:
-    orders, checkout = await start_pods(harness)
-    parent = f"00-{'1' * 32}-{'2' * 16}-01"
-
-    traces = []
-    for trace in ({}, {}, {"traceparent": parent}):
-        checkout.call("orders", headers=headers | trace)
-        traces.append((await orders.app.next_request()).headers["traceparent"])
-
-    assert (traces[0] != traces[1], traces[2]) == (True, parent)
-
-
 async def test_calls_and_events_start_and_end_their_spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     parent = (b"traceparent", f"00-{'1' * 32}-{'2' * 16}-01".encode())
     spans = Mock(close=AsyncMock())
-    spans.call = lambda call, call_id: call._replace(headers=[*call.headers, parent], needs_trace=False)
+    spans.call = lambda call, call_id: call._replace(headers=[*call.headers, parent])
     spans.publish = lambda headers, event_id, topic: [*headers, parent]
     (await harness.start("orders")).app.respond_with(201)
     monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, spans=spans))

@@ -134,6 +134,8 @@ def test_what_calls_inherit() -> None:
     trace = [(b"traceparent", b"00-1-2-01"), (b"tracestate", b"a=1"), (b"baggage", b"b=2")]
     assert context(DEADLINE).nested.fields(waited=True) == [*trace, DEADLINE]
     assert context(DEADLINE).nested.fields(waited=False) == trace
+    untraced = Context(HttpRequest(b"GET", b"/", [(b"baggage", b"b=2")], None), None)
+    assert untraced.nested.fields(waited=False) == [(b"baggage", b"b=2")]
 
 
 def test_keys_of_calls_are_the_same_the_next_time_and_otherwise_not() -> None:

@@ -48,11 +48,9 @@ waited = st.builds(
     Request, *asked, st.none(), printable, nothing, st.just(b""), nothing, st.just(0), *rest, again=nothing
 )
 sent = st.builds(Request, *asked, numbers, printable, shorts, st.just(b"") | paths, shorts, numbers, *rest, again=words)
-callbacks = st.just(b"") | paths
-responses = st.builds(
-    Response, ids, st.integers(200, 999), fields, bodies, words, st.integers(1, 2**53 - 1), words, callbacks, words
-)
-faults = st.builds(Fault, ids, st.sampled_from(Code), texts, st.booleans(), words, words, callbacks, words)
+result = (words, st.just(b"") | paths, words, words, words)
+responses = st.builds(Response, ids, st.integers(200, 999), fields, bodies, words, st.integers(1, 2**53 - 1), *result)
+faults = st.builds(Fault, ids, st.sampled_from(Code), texts, st.booleans(), words, *result)
 dead_letters = st.builds(
     DeadLetter,
     ids,

@@ -4,7 +4,7 @@ import pytest
 
 from meshq.core.call import DEFAULT_TIMEOUT_MS, MAX_CALLBACK, Call, Durable, read_call, split_path
 from meshq.core.errors import Code, Refused
-from meshq.core.http import Headers, HttpRequest
+from meshq.core.http import HttpRequest
 from meshq.core.selectors import parse_address
 
 ORDERS = parse_address("orders")
@@ -69,7 +69,6 @@ def test_what_a_call_is() -> None:
         b"body",
         None,
         None,
-        False,
     )
     assert DEFAULT_TIMEOUT_MS == 30_000
 
@@ -181,14 +180,3 @@ def test_a_bad_header_of_a_durable_call_is_named(name: bytes, value: bytes) -> N
     with pytest.raises(Refused, match=name.decode()) as refused:
         read(ASYNC, (name, value))
     assert refused.value.problem.code is Code.BAD_HEADER
-
-
-def test_a_trace_goes_on_or_begins() -> None:
-    state = (b"Tracestate", b"a=b")
-    kept = read(TRACE, state)
-    assert (kept.headers, kept.needs_trace) == ([HOST, TRACE, state], False)
-    begun = read()
-    assert (begun.headers, begun.needs_trace) == ([HOST], True)
-    broken: Headers = [(b"TraceParent", b"00-xyz"), state, (b"X", b"1")]
-    replaced = read(*broken)
-    assert (replaced.headers, replaced.needs_trace) == ([HOST, (b"X", b"1")], True)

@@ -38,7 +38,7 @@ async def test_result_is_stored_and_posted_to_callback(harness: Harness, user: s
 
     callback = await checkout.app.next_request()
     assert (callback.method, callback.target, callback.body) == ("POST", "/done?x=1", b"made")
-    assert {name: value for name, value in callback.headers.items() if name != "traceparent"} == {
+    assert dict(callback.headers.items()) == {
         "host": "localhost",
         "content-type": "text/plain",
         "content-length": "4",
