@@ -308,7 +308,7 @@ class OnceState(Enum):
     NEW = "new"  # ours to handle: `done` or `free` follows
     RUNNING = "running"  # another delivery with this key is being handled
     DONE = "done"
-    NOT_KEPT = "not kept"  # done, but its answer was too large or there was no room
+    NOT_KEPT = "not kept"  # done, but its response could not be stored
     REUSED = "reused"  # the key was used with another body
 
 
@@ -357,8 +357,8 @@ class Store(Protocol):
         and so is one that ends at `lost_ms`, because its owner was lost."""
 
     async def done(self, key: Key, owner: str, answer: bytes, status: int, window: float) -> None:
-        """The message was handled: keep the answer for `window` seconds unless it is too large. Nothing happens if
-        another owner has the claim."""
+        """The message was handled: keep the answer for `window` seconds, or only its status if it exceeds the
+        quota. Nothing happens if another owner has the claim."""
 
     async def free(self, key: Key, owner: str, left: str = "") -> None:
         """The message was not handled: another owner may claim the key, and gets the text `left` within a day. Nothing

@@ -37,6 +37,10 @@ EVENTS = {
     "redelivered": ("redelivered", "Messages delivered again after their consumer was lost"),
     "given_back": ("given_back", "Messages given back: not-ready, selector, or repeat for another attempt"),
     "key_repeated": ("repeated_keys", "Messages not handled because their idempotency key was already used"),
+    "key_reprocessed": (
+        "idempotency_reprocessed",
+        "Calls with an SDK-generated idempotency key that were processed again because no stored response was available",
+    ),
     "store_away": ("store_away", "Times that the store of idempotency keys did not answer for a message"),
     "dead_lettered": ("dead_lettered", "Messages moved to the dead letters"),
     "retried": ("retries", "Durable messages to be tried again"),

@@ -65,6 +65,8 @@ class Call(NamedTuple):
     """`/v1/call/<address>` as the caller wrote it, if it called by path."""
     passed_on: bool = False
     """The caller did not choose the idempotency key, but received it with another request."""
+    key_generated: bool = False
+    """The caller's SDK generated the idempotency key."""
 
 
 def without_content(call: Call) -> Call:
@@ -139,7 +141,9 @@ def read_call(
     if len(request.method) > MAX_METHOD:
         raise refuse(Code.BAD_REQUEST, f"the method is longer than {MAX_METHOD} characters")
     headers, control, noted = carried or carry(request.headers)
-    if b"host" not in noted:  # HTTP/1.0, or the SDK's link
+    if b"meshq-host" in control:
+        headers = [(b"Host", control[b"meshq-host"]), *(field for field in headers if field[0].lower() != b"host")]
+    elif b"host" not in noted:  # HTTP/1.0, or the SDK's link
         headers = [(b"Host", b"localhost"), *headers]
     selector, timeout_ms, deadline_ms, key, priority = _controlled(control) if control else (None, None, None, "", None)
     return Call(
@@ -155,6 +159,7 @@ def read_call(
         priority,
         _durable([] if plain else headers, control) if control or b"prefer" in noted else None,
         prefix,
+        key_generated=read_key_generated(control),
     )
 
 
@@ -269,6 +274,13 @@ def read_key(control: Control) -> str:
     if not 0 < len(key) <= MAX_KEY or not key.isprintable():
         raise refuse(Code.BAD_HEADER, f"Meshq-Key: an ordering key is 1 to {MAX_KEY} printable characters (UTF-8)")
     return key
+
+
+def read_key_generated(control: Control) -> bool:
+    value = control.get(b"meshq-idempotency-generated")
+    if value not in (None, b"1"):
+        raise refuse(Code.BAD_HEADER, "Meshq-Idempotency-Generated: send 1, or omit the header")
+    return value is not None
 
 
 def read_delay(control: Control) -> int:

@@ -4,6 +4,9 @@ them.
 A key belongs to one caller and, if the request is made for a user, to that user. Nobody has verified the user, so the
 key only decides which requests are the same. A stored answer goes only to the credentials that got it before.
 
+A key that the SDK generated must not make a retry fail, because the app never asked for it. If its stored response is
+not available, the request is processed again under `repeat_key`.
+
 All adapters of ports.Store have the same limits for one mesh. Large entries (stored answers, results) count against
 `room`; without room only the status is stored. Small entries do not count. On Redis an idempotency key takes 200 bytes,
 a durable call 230, and its mark 200. So besides `room` a mesh needs memory for the keys of the last day, the durable
@@ -20,12 +23,14 @@ from meshq.core.message import DecodeError, Request, Response, decode, encode_re
 from meshq.core.names import parse_topic
 
 DAY = 24 * 3600.0
-MAX_ANSWER = 64 * 1024
-"""The largest body of a stored answer. For a larger answer only the status is stored."""
+MAX_ANSWER = 15 * 1024 * 1024
+"""The largest body of a stored response: the upper limit of MESHQ_MAX_BODY, which the sidecar has already applied."""
+LARGE_RESPONSE_BYTES = 64 * 1024
+"""A stored response above this size counts as large."""
 MAX_BESIDE_BODY = 128 * 1024
 """Bytes of an encoded answer besides its body. The HTTP adapters take at most 64 KiB of fields."""
 MAX_RESULT = 4 * 1024 * 1024
-"""Like MAX_ANSWER, for results: the default of MESHQ_MAX_BODY."""
+"""The largest body of a stored result: the default of MESHQ_MAX_BODY."""
 
 
 class Keeping(NamedTuple):
@@ -57,8 +62,14 @@ def has_room(size: int, own: int, total: int, room: int) -> bool:
 
 
 def kept_answer(encoded: bytes) -> bool:
-    """Whether to store this answer. `encode_answer` has checked its body."""
+    """Whether to store this answer."""
     return 0 < len(encoded) <= MAX_ANSWER + MAX_BESIDE_BODY
+
+
+def response_quota(size: int, room: int) -> int:
+    """The part of `room` that is available to a response of `size` bytes. Large responses leave a quarter free.
+    Otherwise a few dozen of them would keep all small responses and results out of the store for a day."""
+    return room * 3 // 4 if size > LARGE_RESPONSE_BYTES else room
 
 
 def kept_result(encoded: bytes) -> bool:
@@ -104,10 +115,19 @@ def key_of(request: Request, caller: str, topic: str, reader: str = "") -> Key:
         what = f"{topic} {reader} {request.replay_ms} {request.event}"
     else:
         what = f"{topic if request.mirrored else service} {request.method}"
+    if request.key_generated:  # a separate scope, so that the flag gives no access to the record of an app's own key
+        what = f"generated {what}"
     path, _, query = request.target.partition(b"?")
     value = header(request.headers, b"idempotency-key") or b""
     scope = _digest(caller.encode(), principal(request.headers), what.encode(), path, value)
     return Key(service, scope, _digest(query, request.body or b"")[:16], request.passed_on)
+
+
+def repeat_key(key: Key, credentials_digest: str) -> Key:
+    """The key under which a request is processed again if the response for `key` is not available to it.
+
+    The record of `key` stays unchanged, so a request with a forged token cannot replace or release it."""
+    return key._replace(scope=_digest(key.scope.encode(), credentials_digest.encode()))
 
 
 def credentials(headers: Headers) -> str:
@@ -147,9 +167,7 @@ def final(status: int) -> bool:
 
 
 def encode_answer(asked_with: str, ident: str, answer: HttpResponse, served_by: str, attempt: int) -> bytes:
-    """`answer` as stored for these credentials; b"" if it is too large. `ident` is the id of the handled message."""
-    if len(answer.body) > MAX_ANSWER:
-        return b""
+    """`answer` as stored for these credentials. `ident` is the id of the handled message."""
     response = Response(ident, answer.status, answer.headers, answer.body, served_by, attempt)
     return asked_with.encode() + encode_response(response)
 

@@ -38,6 +38,7 @@ version.
       z   bool  a copy for a route policy's `mirror`, whose answer nobody gets; default false
       l   uint  an event from a log: when the replay began that copied it, mesh time in Unix milliseconds; default 0
       g   bool  the caller received the Idempotency-Key with another request and passed it on; default false
+      gk  bool  the caller's SDK generated the Idempotency-Key; default false
       v   word  an event's topic; the receiver's subscription has the path, and p does not count
       b   bin   the path of the caller's app that gets the result
       r   word  routing key on the replies exchange for a copy of the answer, if the caller waits a while
@@ -160,6 +161,8 @@ class Request(NamedTuple):
     again: str = ""
     """The app's `Meshq-Again` from the last attempt. The app gets it back with the next one. For a waited call the
     store keeps it, under the idempotency key."""
+    key_generated: bool = False
+    """The caller's SDK generated the idempotency key: see core/idempotency.py. The receiving app does not see this."""
 
     @property
     def durable(self) -> bool:
@@ -231,7 +234,7 @@ def _sparse(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
 
 _REQUEST = _sparse(
     Request, s="selector", d="deadline_ms", w="left_ms", n="attempt", o="misses", c="proved_caller", x="key",
-    z="mirrored", l="replay_ms", g="passed_on", u="prefix", t="broke", q="unversioned",
+    z="mirrored", l="replay_ms", g="passed_on", u="prefix", t="broke", q="unversioned", gk="key_generated",
 )  # fmt: skip
 _DURABLE = _sparse(Request, a="accepted_ms", v="event", b="callback", r="answer_to", j="replays", y="again")
 _RESPONSE = _sparse(Response, n="attempt", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
@@ -391,6 +394,7 @@ def _request(ident: str, fields: dict[str, Any], payload: bytes) -> Request:
         _number(fields["t"], "t") or 0 if "t" in fields else 0,
         "q" in fields and _flag(fields["q"], "q"),
         _plain(fields["y"], "y", MAX_AGAIN) if accepted_ms is not None and "y" in fields else "",
+        "gk" in fields and _flag(fields["gk"], "gk"),
     )
 
 

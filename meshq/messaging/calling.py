@@ -149,6 +149,7 @@ class Caller:
             answer_to=answer_to,
             prefix=call.prefix,
             passed_on=call.passed_on,
+            key_generated=call.key_generated,
             unversioned=call.address.selector is None,
         )
 

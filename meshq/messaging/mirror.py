@@ -71,6 +71,7 @@ def copy_of(request: Request, ident: str, delay: int = 0) -> Request:
     return request._replace(
         id=ident, selector="", attempt=1, misses=0, broke=0, proved_caller="", callback=b"", answer_to="", mirrored=True, unversioned=False,
         deadline_ms=deadline_ms, left_ms=left_ms,
+        key_generated=False,  # nobody gets the response, so a copy is never processed again to obtain it
     )  # fmt: skip
 
 

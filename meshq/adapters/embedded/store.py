@@ -25,7 +25,7 @@ import msgpack
 
 from meshq.adapters.embedded.file import DiskFile, Statement
 from meshq.adapters.sqlite import OnCommit
-from meshq.core.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, kept_result
+from meshq.core.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, kept_result, response_quota
 from meshq.ports import Clock, LastTry, Once, OnceState, RequestRecord, StoreAway
 from meshq.tasks import nothing, settle
 
@@ -201,7 +201,8 @@ class EmbeddedStore:
     async def done(self, key: Key, owner: str, answer: bytes, status: int, window: float) -> None:
         name, known = self._find(key)
         if known is None or known == _Known(key.digest, owner):
-            kept = answer if kept_answer(answer) and self._room_for(answer, key.service) else None
+            quota = response_quota(len(answer), self._keeping.room)
+            kept = answer if kept_answer(answer) and self._room_for(answer, key.service, quota) else None
             self._put(name, _Known(key.digest, "", status, kept), window, on_disk=True)
         await self._synced()
 
@@ -234,7 +235,7 @@ class EmbeddedStore:
         known = self._get(name, _Request)
         if known is None or known.status is None or known.status >= 400:
             self._drop(f"result:{caller}:{ident}")
-            if kept_result(result) and self._room_for(result, caller):
+            if kept_result(result) and self._room_for(result, caller, keeping.room):
                 self._put(f"result:{caller}:{ident}", result, keeping.result, on_disk=True)
             longer = keeping.tombstone if self._tombstones < keeping.tombstones else 0.0
             until_ms = self._after(keeping.result)
@@ -303,9 +304,9 @@ class EmbeddedStore:
     def _after(self, seconds: float) -> int:
         return self._clock.mesh_ms() + max(1, round(seconds * 1000))
 
-    def _room_for(self, thing: bytes, service: str) -> bool:
+    def _room_for(self, thing: bytes, service: str, quota: int) -> bool:
         self._expire()
-        return has_room(len(thing), self._used[service], self._used.total(), self._keeping.room)
+        return has_room(len(thing), self._used[service], self._used.total(), quota)
 
     def _get(self, name: str, kind: type[V]) -> V | None:
         self._expire()

@@ -2,6 +2,7 @@
 
     meshq:<mesh>:once:{<called>}:<scope>     an idempotency key: `find` in lua/store/each.lua
     meshq:<mesh>:once:{<called>}:<scope>:<digest>:left    a note for the next attempt with this key: free.lua
+    meshq:<mesh>:once:{<called>}:<scope>:<id>:response    a large response, for which the key stores `@<status>:<id>`
     meshq:<mesh>:req:{<caller>}:<id>         a durable call: accepted.lua
     meshq:<mesh>:result:{<caller>}:<id>      its result
     meshq:<mesh>:claim:{<called>}:<id>       whether the call has started or was cancelled: start.lua
@@ -14,20 +15,32 @@ In a cluster only keys with the same {...} are on one server. So room is reserve
 afterwards. If the write fails, the room stays reserved until it expires. Content is counted for up to ten minutes
 longer than it is kept (room.lua). So the limit holds, but some room may lie unused.
 
+Large responses are transferred one at a time, on a second connection that is opened on first use. In a shared round
+trip they would delay all other operations, and concurrent duplicates would exceed the size limit of a reply.
+
 Everything expires by Redis's own clock."""
 
+import asyncio
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
+from uuid import uuid4
 
 from meshq.adapters.redis.batching import RedisTurns
 from meshq.adapters.redis.connecting import Tls
 from meshq.adapters.redis.url import Password, parse
-from meshq.core.idempotency import WINDOW, Keeping, Key, kept_answer, kept_result
+from meshq.core.idempotency import LARGE_RESPONSE_BYTES, WINDOW, Keeping, Key, kept_answer, kept_result, response_quota
 from meshq.ports import LastTry, Once, OnceState, RequestRecord, StoreAway
+
+logger = logging.getLogger(__name__)
 
 CALL_SECONDS = 1.0
 """The timeout of one operation; `done` and `completed` may take twice as long. While Redis is known to be away,
 operations fail at once."""
+TRANSFER_TIMEOUT_FACTOR = 10
+"""How many times longer the transfer of a large response may take."""
+REFERENCE = b"@"
+"""Starts a reference to a large response. An encoded response starts with a hex digit."""
 ROOM, BYTES = "room", "bytes"
 EVICTED = "Redis was full and deleted keys, so meshq cannot know whether this call was handled before: set the server's maxmemory-policy to noeviction"
 
@@ -46,6 +59,8 @@ class RedisStore:
         seconds: float = CALL_SECONDS,
     ) -> None:
         self._turns = RedisTurns(parse(url, password), seconds, tls)
+        self._transfers = RedisTurns(parse(url, password), seconds * TRANSFER_TIMEOUT_FACTOR, tls)
+        self._transfer_lock = asyncio.Lock()
         self._prefix = f"meshq:{mesh}"
         self._keeping = keeping or Keeping()
 
@@ -55,6 +70,7 @@ class RedisStore:
 
     async def close(self) -> None:
         await self._turns.close()
+        await self._transfers.close()
 
     async def once(self, key: Key, owner: str, lease: float, lost_ms: int = 0) -> Once:
         args = (key.digest, key.each, owner, _ms(lease), lost_ms)
@@ -62,6 +78,10 @@ class RedisStore:
         if state == b"evicted":
             raise StoreAway(EVICTED)
         match OnceState(state.decode()):
+            case OnceState.DONE if more[0].startswith(REFERENCE):
+                status, _, response_id = more[0].removeprefix(REFERENCE).decode().partition(":")
+                answer = await self._transfer("get", key, response_id)
+                return Once(OnceState.DONE, answer) if answer else Once(OnceState.NOT_KEPT, status=int(status))
             case OnceState.DONE:
                 return Once(OnceState.DONE, answer=more[0])
             case OnceState.NOT_KEPT:
@@ -74,13 +94,32 @@ class RedisStore:
                 return Once(known)
 
     async def done(self, key: Key, owner: str, answer: bytes, status: int, window: float) -> None:
-        room = [(BYTES, len(answer), window, self._keeping.room)] if kept_answer(answer) else []
+        quota = response_quota(len(answer), self._keeping.room)
+        room = [(BYTES, len(answer), window, quota)] if kept_answer(answer) else []
         taken = await self._take(room, key.service)
-        kept = answer if taken == [True] else b""
+        kept, response_id = answer if taken == [True] else b"", ""
+        if len(kept) > LARGE_RESPONSE_BYTES:
+            response_id = uuid4().hex
+            try:
+                await self._transfer("put", key, response_id, kept, _ms(window))
+                kept = b"%b%d:%b" % (REFERENCE, status, response_id.encode())
+            except StoreAway as error:  # the key is still completed, or a duplicate would be processed again
+                logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(kept), error)
+                kept = b""
         args = (key.digest, key.each, owner, status, kept, _ms(window))
         (stored,) = await self._turns.call("done", key.service, self._once(key), args)
-        if not stored:
+        if not (stored and kept):
             self._give_back(room, taken, key.service)
+            if response_id:  # nothing refers to the response, so it expires immediately
+                self._turns.tell("put", key.service, [self._response_key(key, response_id)], (b"", 1))
+
+    async def _transfer(self, script: str, key: Key, response_id: str, *args: object) -> Any:
+        async with self._transfer_lock:
+            (reply,) = await self._transfers.call(script, key.service, [self._response_key(key, response_id)], args)
+        return reply
+
+    def _response_key(self, key: Key, response_id: str) -> str:
+        return f"{self._once(key)[0]}:{response_id}:response"
 
     async def free(self, key: Key, owner: str, left: str = "") -> None:
         args = (key.digest, key.each, owner, left, _ms(WINDOW))

@@ -157,6 +157,7 @@ class Handling(ABC, Generic[J, D]):
             case Answer(response, served_by):
                 now, said = self._clock.monotonic(), f"{served_by} had answered it"
                 self._journal.fact(job.request.id, now, "repeated", job.source.topic, said)
+                self._intake.answered(job.delivery, response)
                 self._answer(job, response, served_by)
             case problem:
                 self._refuse(job, problem)

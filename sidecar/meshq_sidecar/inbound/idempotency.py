@@ -4,7 +4,8 @@ it, and who gets them.
 
 The first message claims the key in the store and is handled; its claim is renewed until `finish` or `release`. Later
 messages ask the store again and again until there is an answer, the key is free, or the claim is no longer renewed. In
-the last two cases they claim the key themselves.
+the last two cases they claim the key themselves. If the SDK generated the key and its stored response is not available,
+the message continues with `repeat_key` in the same way.
 
 While the store is away nobody knows which keys were handled, so no message with a key begins. A durable message waits
 until the store is back, a waited call for BRIEFLY seconds. A message that had begun goes on, and its answer is stored
@@ -22,7 +23,7 @@ from uuid import uuid4
 from meshq.core.delivery import left_by
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Failed, HttpResponse
-from meshq.core.idempotency import WINDOW, Key, credentials, decode_answer, encode_answer, final, key_of
+from meshq.core.idempotency import WINDOW, Key, credentials, decode_answer, encode_answer, final, key_of, repeat_key
 from meshq.core.message import DecodeError, Request
 from meshq.ports import Clock, Metrics, Once, OnceState, Store, StoreAway
 from meshq.tasks import Tasks, guarded
@@ -120,7 +121,8 @@ class OncePerKey:
         is no longer `wanted`, `verdict` is not called and nothing stays claimed."""
         key = key_of(request, caller, topic, reader)
         token = Token(key, credentials(request.headers), next(self._claims), request.id, request.attempt)
-        self._tasks.start(self._ask(token, verdict, wanted, request.durable), f"ask about the key of {request.id}")
+        ask = self._ask(token, verdict, wanted, request.durable, request.key_generated)
+        self._tasks.start(ask, f"ask about the key of {request.id}")
 
     def finish(self, token: Token, outcome: HttpResponse | Failed, then: Callable[[], None] = lambda: None) -> None:
         """The message was handled. Its answer is stored if it ends the key (only the status, if the answer is too
@@ -141,9 +143,17 @@ class OncePerKey:
         its `Meshq-Again`. `then` is as in `finish`."""
         self._settle(token, partial(self._store.free, token.key, token.owner, left), then)
 
-    async def _ask(self, token: Token, verdict: Callable[[Verdict], None], wanted: Wanted, patient: bool) -> None:
+    async def _ask(
+        self, token: Token, verdict: Callable[[Verdict], None], wanted: Wanted, patient: bool, key_generated: bool
+    ) -> None:
+        repeat_reason = ""
         try:
             said = self._verdict(await self._until_free(token, wanted, patient), token)
+            # Each step passes one earlier repeat that succeeded without leaving a response for these credentials.
+            while key_generated and isinstance(said, Problem) and said.code is Code.ANSWER_NOT_KEPT:
+                repeat_reason = said.detail
+                token = token._replace(key=repeat_key(token.key, token.asked_with))
+                said = self._verdict(await self._until_free(token, wanted, patient), token)
         except StoreAway as away:
             self._doubt(token)
             said = unknown(str(away))
@@ -151,7 +161,16 @@ class OncePerKey:
             logger.exception("the key of message %s could not be asked about", token.ident)
             said = unknown("the store could not be asked for its key; the log says why")
         if wanted():
-            if isinstance(said, Handle):
+            if isinstance(said, Answer) or (isinstance(said, Problem) and said.code is Code.ANSWER_NOT_KEPT):
+                self._metrics.count("key_repeated")
+            elif isinstance(said, Handle):
+                if repeat_reason:
+                    self._metrics.count("key_reprocessed")
+                    logger.warning(
+                        "processing call %s again because the SDK generated its idempotency key: %s",
+                        token.ident,
+                        repeat_reason,
+                    )
                 self._held.add(token)
                 if not self._renewing:
                     self._renewing = True
@@ -194,9 +213,11 @@ class OncePerKey:
                 return REUSED
             case OnceState.RUNNING:
                 return unknown(f"another message with this key has been handled for more than {self._lease:g} s")
-        self._metrics.count("key_repeated")
         if known.state is OnceState.NOT_KEPT:
-            return not_kept(f"this key was handled and answered {known.status}; the answer was too large to store")
+            return not_kept(
+                f"this key was processed with status {known.status}, but the response was not stored: it exceeded "
+                "MESHQ_MAX_BODY or the store's quota, or the store rejected it"
+            )
         try:
             first = decode_answer(known.answer, token.asked_with)
         except DecodeError as error:
@@ -245,6 +266,7 @@ class OncePerKey:
         self._tasks.start(self._until_told(tell, then), f"store what became of {token.ident}")
 
     async def _until_told(self, tell: Callable[[], Awaitable[None]], then: Callable[[], None]) -> None:
+        # `then` refers to the job, so a response that waits for the store still counts against MESHQ_MAX_MEMORY.
         until = self._clock.monotonic() + self._lease
         try:
             told = await self._told(tell)

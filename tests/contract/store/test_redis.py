@@ -281,6 +281,18 @@ async def test_what_waits_is_bounded(stores: RedisStoreBackend) -> None:
     assert await store.request("shop", "r0") == RequestRecord(result, "orders")
 
 
+async def test_key_is_completed_without_a_large_response_that_redis_rejects(stores: RedisStoreBackend) -> None:
+    store, key = await stores.connect(), Key("orders", "k", "d")
+    async with stores.redis() as client:
+        limit = await client.config_get("proto-max-bulk-len")
+        await client.config_set("proto-max-bulk-len", "1mb")
+        try:
+            await store.done(key, "a", bytes(2 * 2**20), 201, LONG)
+        finally:
+            await client.config_set("proto-max-bulk-len", limit["proto-max-bulk-len"])
+    assert await store.once(key, "b", LONG) == Once(OnceState.NOT_KEPT, status=201)
+
+
 async def test_the_registry_and_the_store_do_not_share_connections(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     registry = RedisRegistry(stores.url, "test")

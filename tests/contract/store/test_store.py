@@ -165,6 +165,7 @@ async def test_of_an_answer_that_cannot_be_kept_the_status_is(stores: StoreBacke
     assert await claim(store, "b", digest="e") == REUSED
 
 
+@pytest.mark.long
 @pytest.mark.on_disk
 async def test_the_largest_answer_is_kept(stores: StoreBackend) -> None:
     store = await stores.connect()
@@ -186,6 +187,23 @@ async def test_one_service_leaves_room_for_the_answers_of_others(stores: StoreBa
     await claim(store, "a")
     await answered(store, "a", bytes(400))
     assert await claim(store, "b") == done(bytes(400))
+
+
+async def test_large_responses_leave_quota_for_small_ones(stores: StoreBackend) -> None:
+    stores.keeping = Keeping(room=400_000)  # one service alone may use 300,000 bytes
+    store = await stores.connect()
+    for scope in ("k1", "k2", "k3"):
+        await answered(store, "a", bytes(100_000), scope)
+    await answered(store, "a", b"small", "k4")
+    seen = [await claim(store, "b", scope) for scope in ("k2", "k3", "k4")]
+    assert seen == [done(bytes(100_000)), not_kept(200), done(b"small")]
+
+
+async def test_concurrent_duplicates_all_get_the_first_large_response(stores: StoreBackend) -> None:
+    store, response = await stores.connect(), bytes(2**20)
+    await answered(store, "a", response)
+    await answered(store, "b", b"late" * 2**16)
+    assert await asyncio.gather(*(claim(store, f"c{n}") for n in range(20))) == [done(response)] * 20
 
 
 async def test_without_room_only_the_status_is_kept(stores: StoreBackend) -> None:

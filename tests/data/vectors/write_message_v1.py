@@ -101,6 +101,7 @@ GOOD: list[tuple[str, list[Message]]] = [
     ("request: one whose caller named no version", [PLAIN._replace(unversioned=True)]),
     ("request: one whose last attempt left something for this one", [SENT._replace(attempt=2, again="1a2b-1,1a2b-1")]),
     ("pack: results of one turn", [RESULT, LOST_RESULT, RESULT._replace(id="m2", failed="", callback=b"")]),
+    ("request: with an idempotency key that the SDK generated", [KEYED._replace(key_generated=True)]),
 ]
 
 

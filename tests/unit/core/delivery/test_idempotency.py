@@ -9,8 +9,6 @@ import pytest
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
 from meshq.core.idempotency import (
-    MAX_ANSWER,
-    MAX_BESIDE_BODY,
     counts,
     credentials,
     decode_answer,
@@ -146,13 +144,6 @@ def test_stored_response_is_decoded_only_for_its_credentials() -> None:
     stored = encode_answer(ANN, "m1", answer, "orders/2.1.0/i-1", 3)
     assert decode_answer(stored, ANN) == Response("m1", 201, answer.headers, answer.body, "orders/2.1.0/i-1", 3)
     assert decode_answer(stored, BOB) is None
-
-
-def test_stored_body_is_limited_to_64_kib() -> None:
-    fields = [(b"X-%d" % n, bytes(1000)) for n in range(64)]
-    largest = encode_answer(ANN, "m1", HttpResponse(200, fields, bytes(MAX_ANSWER)), "o/1.0.0/i", 1)
-    assert MAX_ANSWER < len(largest) <= MAX_ANSWER + MAX_BESIDE_BODY
-    assert encode_answer(ANN, "m1", HttpResponse(200, [], bytes(MAX_ANSWER + 1)), "o/1.0.0/i", 1) == b""
 
 
 @pytest.mark.parametrize("kept", [b"", b"x", ANN.encode() + encode(Fault("m1", Code.DEADLINE, "late", True))])

@@ -174,8 +174,8 @@ async def test_stored_response_is_returned_only_for_identical_credentials(harnes
 
 @pytest.mark.parametrize(
     ("size", "first_error", "second_error"),
-    [(65_536, None, None), (65_537, None, "answer-not-kept"), (200_000, "bad-gateway", "answer-not-kept")],
-    ids=["stored", "too large to store", "over MESHQ_MAX_BODY"],
+    [(128 * 1024, None, None), (128 * 1024 + 1, "bad-gateway", "answer-not-kept")],
+    ids=["stored", "over MESHQ_MAX_BODY"],
 )
 async def test_large_response_still_completes_its_key(
     harness: Harness, size: int, first_error: str | None, second_error: str | None
@@ -455,6 +455,20 @@ async def test_shutdown_waits_one_second_to_store_a_response(harness: Harness, o
 
     (await harness.start("orders")).app.respond_with(200)
     assert (await pay(checkout)).status == (201 if stored else 200)
+
+
+async def test_responses_that_wait_for_the_store_count_against_max_memory(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_MEMORY="16MiB", MESHQ_APP_CONCURRENCY="1")
+    checkout = await harness.start_client("checkout")
+    orders.app.respond_with(200, bytes(2**20))
+
+    with harness.faults.outage("store", orders, method="done"):
+        for number in range(16):
+            await pay_durably(checkout, f"POST /pay/{number}")
+        await asyncio.sleep(5)
+        assert len(orders.app.requests) <= 8
+
+    await harness.until(lambda: len(orders.app.requests) == 16)
 
 
 async def test_durable_call_is_delayed_after_unexpected_store_error_without_counting_an_attempt(

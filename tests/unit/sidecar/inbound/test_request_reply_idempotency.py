@@ -83,24 +83,15 @@ async def test_duplicate_gets_the_retry_state_of_the_failed_call(harness: Harnes
     assert [request.headers.get("Meshq-Again") for request in orders.app.requests] == [None, "step-2"]
 
 
-@pytest.mark.parametrize(
-    ("response_size", "target", "body", "status", "error"),
-    [
-        (4, "/pay", b"other", 422, "key-reused"),
-        (4, "/pay?other", b"x", 422, "key-reused"),
-        (65_537, "/pay", b"x", 409, "answer-not-kept"),
-    ],
-)
-async def test_duplicate_is_rejected_if_no_stored_response_matches(
-    harness: Harness, response_size: int, target: str, body: bytes, status: int, error: str
-) -> None:
+@pytest.mark.parametrize(("target", "body"), [("/pay", b"other"), ("/pay?other", b"x")])
+async def test_duplicate_is_rejected_if_no_stored_response_matches(harness: Harness, target: str, body: bytes) -> None:
     orders, checkout = await start(harness)
-    orders.app.respond_with(201, bytes(response_size))
+    orders.app.respond_with(201)
     await pay(checkout)
 
     response = await pay(checkout, target, body)
 
-    assert (response.status, response.error, response.json()["retryable"]) == (status, error, False)
+    assert (response.status, response.error, response.json()["retryable"]) == (422, "key-reused", False)
     assert len(orders.app.requests) == 1
     assert await harness.depth(QUEUE) == (0, 0)
 
