@@ -318,7 +318,6 @@ _APP = "http://app"
 """Put before a path, so that `urljoin` does not take the path for a host."""
 _BEFORE_PATH = re.compile(rb"(?:(?:https?:)?//([^/?#]*))?", re.IGNORECASE)
 _BARE = re.compile(rb"[^?#]*")
-_MOUNTED = re.compile(rb"\A((?:http://localhost(?::\d+)?)?)/v1/call/[^/?#]+(?=/)")
 _COOKIE_PATH = re.compile(rb"""(;[ \t]*path[ \t]*=[ \t]*"?)(/[^;"]*)""", re.IGNORECASE)
 
 
@@ -351,9 +350,12 @@ def lead_back(headers: Headers, mount: Mount) -> Headers:
     return led
 
 
-def as_the_app_said(headers: Headers) -> Headers:
-    """Undo `lead_back`, for callers that name a service and its own paths."""
-    return [(name, _MOUNTED.sub(rb"\1", value) if name.lower() in _LINKS else value) for name, value in headers]
+def as_the_app_said(headers: Headers, host: bytes | None = None) -> Headers:
+    """Undo `lead_back`, for callers that name a service and its own paths. `host` is the caller's Host header, unless
+    that is localhost."""
+    authority = re.escape(host) if host else rb"localhost(?::\d+)?"
+    mounted = re.compile(rb"\A((?:(?:https?:)?//%b)?)/v1/call/[^/?#]+(?=/)" % authority)
+    return [(name, mounted.sub(rb"\1", value) if name.lower() in _LINKS else value) for name, value in headers]
 
 
 def _link(url: bytes, mount: Mount) -> bytes:

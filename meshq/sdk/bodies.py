@@ -76,6 +76,14 @@ def encode(value: Any, content_type: str | None = None) -> Encoded:
     return Encoded(to_json(value), content_type or JSON)
 
 
+def encoding_type(value: Any, content_type_header: bytes | None) -> str | None:
+    """The `content_type` for `encode` if the app set a Content-Type header. As in other HTTP clients, the header does not
+    change how bytes and text are encoded. For other values it can select msgpack instead of JSON."""
+    if content_type_header is None or isinstance(value, bytes | str | None):
+        return None
+    return MSGPACK if is_msgpack(content_type_header.decode("latin-1")) else JSON
+
+
 def encode_answer(value: Any, content_type: str | None, declared: Any) -> Encoded:
     """Encode a handler's result as its declared return type; extra fields of a subclass or a dict are dropped. Raises
     TypeError if the result is not of that type.

@@ -1,9 +1,9 @@
 """The mesh from an app's side, on asyncio: call, send, publish, watch."""
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any, Self, TypeVar, Unpack, overload
 from weakref import WeakSet
@@ -15,7 +15,17 @@ from meshq.core.names import check_service
 from meshq.sdk.bodies import decode
 from meshq.sdk.current import current, owed
 from meshq.sdk.events import Published, batches, fates
-from meshq.sdk.outgoing import CallOptions, Options, SendOptions, SidecarRequests, compose, duration, field, segment
+from meshq.sdk.outgoing import (
+    CallOptions,
+    Options,
+    SendOptions,
+    SidecarRequests,
+    compose,
+    duration,
+    field,
+    merge_headers,
+    segment,
+)
 from meshq.sdk.problem import CallError, MeshError, error_of, mesh_error
 from meshq.sdk.reply import as_answer
 from meshq.sdk.retrying import Retry, retrying
@@ -30,6 +40,8 @@ T = TypeVar("T")
 
 GRACE = 5.0
 """Seconds that the sidecar has to report a call's timeout."""
+FINAL_GRACE = 0.25
+"""Seconds by which that report may exceed `Retry.within`."""
 LONGEST = 900.0
 """Seconds after which even a call without a timeout of its own is given up: a route policy's timeout may be long."""
 OWN = 15.0
@@ -168,13 +180,13 @@ class Mesh:
             returns: the type of the answer: a model, a dataclass, `list[Order]`, bytes, str, None, or `Reply` for its
                 status and fields as well; default: by content type (JSON and msgpack as values, text as str, else bytes).
             params: values for the path's parameters, by name; the others go into the query.
-            timeout: how long to wait, including for the sidecar to start; default: the route policy's, else 30 s. The
-                running handler's deadline bounds it.
+            timeout: how long to wait for each attempt, including for the sidecar to start; default: the route policy's,
+                else 30 s. The running handler's deadline bounds it.
             idempotency_key: calls with the same key and operation are handled once, and all get the first answer. In
                 the handler of a repeatable message, calls that change something get a key automatically; "" sends no
-                key.
-            retry: try again, as `retryable` and `Retry-After` allow, within `timeout`. A call that changes something
-                then gets an idempotency key.
+                key. A call with an automatic key is processed again if its stored response is not available.
+            retry: try again, as `retryable` and `Retry-After` allow. `Retry.within` limits all attempts together. A call
+                that changes something then gets an idempotency key.
             key, deadline, priority, headers, content_type: see `Options`.
 
         Raises:
@@ -192,31 +204,35 @@ class Mesh:
         request, nested = self._requests.to_service(
             address, operation, params, given, sent, idempotency_key, retry, waited=True
         )
-        within = None if timeout is None else _positive(timeout)
-        ask = partial(self._ask, request, None if within is None else asyncio.get_running_loop().time() + within)
+        ask = partial(self._ask, request, None if timeout is None else _positive(timeout))
         handled = current()
         if handled is not None:
             handled.nested.asks(nested)
         try:
-            response = await _until_good(ask, retry, within)
+            response = await _until_good(ask, retry)
         except CallError as error:
             error.add_note(f"{operation} of {address}")
             raise
         finally:
             if handled is not None:
                 handled.nested.answered()
-        return as_answer(response, returns, is_head=request.method == b"HEAD")
+        return as_answer(response, returns, is_head=request.method == b"HEAD", host=header(given, b"meshq-host"))
 
-    async def _ask(self, request: HttpRequest, until: float | None) -> HttpResponse:
-        """One attempt at a waited call; `until` is in the event loop's time."""
-        if until is None:
-            return await self._good_answer(request, LONGEST)
+    async def _ask(self, request: HttpRequest, timeout: float | None, remaining: float) -> HttpResponse:
+        """One attempt at a request-reply call. `remaining` is the time left for all attempts, in seconds."""
+        if timeout is None:  # Meshq-Timeout would replace the route policy's timeout, which may be shorter
+            return await self._good_answer(request, min(LONGEST, remaining))
         now = asyncio.get_running_loop().time
+        until, ends_at = now() + min(timeout, remaining), now() + remaining
         if self.transport.way is None:
             await self.transport.open(until - now())
         left = max(0.001, until - now())
-        timed = request._replace(headers=[*request.headers, (b"Meshq-Timeout", duration(left))])
-        return await self._good_answer(timed, left + GRACE)
+        timed = request._replace(headers=merge_headers(request.headers, [(b"Meshq-Timeout", duration(left))]))
+        return await self._good_answer(timed, min(left + GRACE, ends_at - now() + FINAL_GRACE))
+
+    async def _submit(self, request: HttpRequest, remaining: float) -> HttpResponse:
+        """One attempt to pass a durable call or an event to the sidecar."""
+        return await self._good_answer(request, min(OWN, remaining))
 
     # --- durable calls --------------------------------------------------------------------------------------------------------
 
@@ -262,15 +278,15 @@ class Mesh:
             ticket = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
         """
         given, sent = compose(body, **options)
-        given.append((b"Prefer", b"respond-async"))
+        explicit = [(b"Meshq-Async", b"1")]  # not Prefer, which the caller may set or forward
         if delay is not None:
-            given.append((b"Meshq-Delay", duration(delay)))
+            explicit.append((b"Meshq-Delay", duration(delay)))
         if callback is not None:
-            given.append(field("Meshq-Callback", callback))
+            explicit.append(field("Meshq-Callback", callback))
         request, _ = self._requests.to_service(
-            address, operation, params, given, sent, idempotency_key, retry, waited=False
+            address, operation, params, merge_headers(given, explicit), sent, idempotency_key, retry, waited=False
         )
-        response = await _until_good(partial(self._good_answer, request), retry)
+        response = await _until_good(partial(self._submit, request), retry)
         ident = header(response.headers, b"meshq-message-id") or b""
         return Ticket(ident.decode(), self, returns)
 
@@ -318,12 +334,12 @@ class Mesh:
             await mesh.publish("payments.settled@1", settled, key=settled.customer)
         """
         given, body = compose(data, **options)
-        if delay is not None:
-            given.append((b"Meshq-Delay", duration(delay)))
         attributes = {"ce-id": id, "ce-type": type, "ce-source": source, "ce-subject": subject}
-        given += [field(name, percent_encoded(value)) for name, value in attributes.items() if value is not None]
-        request = self._requests.event(event, given, body, idempotency_key, retry)
-        return Published.of(await _until_good(partial(self._good_answer, request), retry))
+        explicit = [field(name, percent_encoded(value)) for name, value in attributes.items() if value is not None]
+        if delay is not None:
+            explicit.append((b"Meshq-Delay", duration(delay)))
+        request = self._requests.event(event, merge_headers(given, explicit), body, idempotency_key, retry)
+        return Published.of(await _until_good(partial(self._submit, request), retry))
 
     @owed
     async def publish_many(
@@ -490,12 +506,8 @@ def _let_go() -> None:
 os.register_at_fork(after_in_child=_let_go)
 
 
-def _until_good(
-    ask: Callable[[], Awaitable[HttpResponse]], retry: Retry | None, within: float | None = None
-) -> Awaitable[HttpResponse]:
-    if retry is None:
-        return ask()
-    return retrying(ask, retry if retry.within is not None else replace(retry, within=within))
+def _until_good(ask: Callable[[float], Awaitable[HttpResponse]], retry: Retry | None) -> Awaitable[HttpResponse]:
+    return ask(math.inf) if retry is None else retrying(ask, retry)
 
 
 def _positive(timeout: Seconds) -> float:

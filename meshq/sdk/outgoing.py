@@ -8,10 +8,10 @@ from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
 from meshq.core.errors import Code
-from meshq.core.http import SAFE_METHODS, Headers, HttpRequest, are_names, controls
+from meshq.core.http import SAFE_METHODS, Headers, HttpRequest, are_names, carry, controls, header
 from meshq.core.message import MAX_FIELDS, MAX_KEY
 from meshq.sdk import tracing
-from meshq.sdk.bodies import MAX_BODY, encode
+from meshq.sdk.bodies import MAX_BODY, encode, encoding_type
 from meshq.sdk.current import current
 from meshq.sdk.operation import parse, with_params
 from meshq.sdk.problem import mesh_error
@@ -20,6 +20,7 @@ from meshq.sdk.times import Moment, Seconds, seconds, unix_time
 
 MAX_FIELDS_BYTES = 64 * 1024
 """A sidecar's limit over HTTP."""
+_KEY_GENERATED = b"Meshq-Idempotency-Generated"
 Priority = Literal["low", "normal", "high"]
 
 
@@ -33,7 +34,9 @@ class Options(TypedDict, total=False):
     """No handler starts after this time."""
     priority: Priority | None
     headers: Mapping[str, str] | None
-    """Further fields for the receiver."""
+    """Request headers. They replace the SDK's defaults, whatever their case. An option such as `content_type` or
+    `idempotency_key` takes precedence over the same header here. Hop-by-hop headers and `Content-Length` are dropped,
+    so the headers of a received request can be forwarded as they are."""
     content_type: str | None
     """The body's content type. With `application/msgpack` the body is encoded as msgpack."""
 
@@ -72,6 +75,30 @@ def field(name: str, value: str) -> tuple[bytes, bytes]:
     return name.encode(), value.strip(" \t").encode()
 
 
+def merge_headers(*layers: Headers) -> Headers:
+    """Combine headers. A later layer replaces all headers of the same name, whatever their case.
+
+    >>> merge_headers([(b"A", b"1"), (b"B", b"2")], [(b"a", b"3")])
+    [(b'B', b'2'), (b'a', b'3')]
+    """
+    merged: Headers = []
+    for layer in filter(None, layers):
+        if merged:
+            names = {name.lower() for name, _ in layer}
+            merged = [item for item in merged if item[0].lower() not in names]
+        merged += layer
+    return merged
+
+
+def _caller_headers(headers: Mapping[str, str]) -> Headers:
+    """The caller's headers, without those that describe the connection to the sidecar."""
+    end_to_end, control, noted = carry([field(name, value) for name, value in headers.items()])
+    control.pop(_KEY_GENERATED.lower(), None)  # only the SDK knows whether it generated the key
+    if b"host" in noted:  # the sidecar validates Host itself, to protect against DNS rebinding
+        control[b"meshq-host"] = noted[b"host"]
+    return [*(item for item in end_to_end if item[0].lower() != b"host"), *control.items()]
+
+
 def compose(
     body: Any,
     *,
@@ -81,9 +108,10 @@ def compose(
     headers: Mapping[str, str] | None = None,
     content_type: str | None = None,
 ) -> tuple[Headers, bytes | None]:
-    encoded = encode(body, content_type)
-    found: Headers = [field(name, value) for name, value in headers.items()] if headers else []
-    if encoded.content_type:
+    given = _caller_headers(headers) if headers else []
+    encoded = encode(body, content_type or encoding_type(body, header(given, b"content-type")))
+    found: Headers = []
+    if encoded.content_type and (content_type or header(given, b"content-type") is None):
         found.append(field("Content-Type", encoded.content_type))
     if key is not None:
         found.append(field("Meshq-Key", key))
@@ -93,7 +121,7 @@ def compose(
         found.append(field("Meshq-Priority", priority))
     if deadline is not None:
         found.append((b"Meshq-Deadline", b"%d" % (unix_time(deadline) * 1000)))
-    return found, encoded.body
+    return merge_headers(given, found), encoded.body
 
 
 def duration(given: Seconds) -> bytes:
@@ -145,21 +173,20 @@ class SidecarRequests:
         if params is not None or "{" in path:
             path = with_params(path, params or {})
         nested = ""
-        if idempotency_key is None and method not in SAFE_METHODS:
+        if _needs_key(given, idempotency_key) and method not in SAFE_METHODS:
             nested, idempotency_key = _key(f"{address} {method} {path}", body, retry)
-        if idempotency_key:
-            given.append(field("Idempotency-Key", idempotency_key))
+            if idempotency_key:
+                given.append((_KEY_GENERATED, b"1"))
+        given = _with_key(given, idempotency_key)
         target = b"/v1/call/" + segment(address) + path.encode()
         return self.to_sidecar(method, target, given, body, waited=waited), nested
 
     def event(
         self, event: str, given: Headers, body: bytes | None, idempotency_key: str | None, retry: Retry | None
     ) -> HttpRequest:
-        if idempotency_key is None:
+        if _needs_key(given, idempotency_key):
             _, idempotency_key = _key(f"publish {event}", body, retry)
-        if idempotency_key:
-            given.append(field("Idempotency-Key", idempotency_key))
-        return self.to_sidecar("POST", b"/v1/publish/" + segment(event), given, body)
+        return self.to_sidecar("POST", b"/v1/publish/" + segment(event), _with_key(given, idempotency_key), body)
 
     def to_sidecar(
         self, method: str, target: bytes, given: Headers, body: bytes | None, *, waited: bool = False
@@ -167,16 +194,23 @@ class SidecarRequests:
         """`waited`: the caller waits for the answer, so the call inherits the running handler's deadline. Raises
         MeshError `too-large`, ValueError."""
         handled = current()
-        inherited = tracing.current_span()
-        if handled is not None:
-            inherited += handled.nested.fields(waited=waited)
-        if inherited:
-            names = {name.lower() for name, _ in given}
-            for name, value in inherited:
-                if (lowered := name.lower()) not in names:
-                    names.add(lowered)
-                    given.append((name, value))
-        return checked(HttpRequest(method.encode(), target, self._always + given, body))
+        inherited = [] if handled is None else handled.nested.fields(waited=waited)
+        defaults = merge_headers(inherited, tracing.current_span())
+        if defaults and header(given, b"traceparent") is not None:  # a tracestate belongs to its own traceparent
+            defaults = [item for item in defaults if item[0] != b"tracestate"]
+        return checked(HttpRequest(method.encode(), target, merge_headers(self._always + defaults, given), body))
+
+
+def _needs_key(headers: Headers, idempotency_key: str | None) -> bool:
+    return idempotency_key is None and header(headers, b"idempotency-key") is None
+
+
+def _with_key(headers: Headers, idempotency_key: str | None) -> Headers:
+    """Set the Idempotency-Key header. An empty key removes it, and None leaves it unchanged."""
+    if idempotency_key is None:
+        return headers
+    others = [item for item in headers if item[0].lower() != b"idempotency-key"]
+    return [*others, field("Idempotency-Key", idempotency_key)] if idempotency_key else others
 
 
 def _key(what: str, body: bytes | None, retry: Retry | None) -> tuple[str, str]:

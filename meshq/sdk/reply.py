@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
 from meshq.core.http import HttpRequest, HttpResponse, as_the_app_said, header
-from meshq.sdk.bodies import MSGPACK, Invalid, decode, encode_answer, is_msgpack
+from meshq.sdk.bodies import MSGPACK, Invalid, decode, encode_answer, encoding_type, is_msgpack
 from meshq.sdk.outgoing import field as as_field
+from meshq.sdk.outgoing import merge_headers
 from meshq.sdk.problem import AppError
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class Reply(Generic[Body]):
     status: int = 200
     """200 to 999."""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """In a received Reply, the names are case-insensitive."""
+    """They replace the SDK's defaults, but not `content_type`. In a received Reply, the names are case-insensitive."""
     content_type: str | None = None
     """None: the body's type decides."""
 
@@ -55,17 +56,18 @@ def as_response(result: Any, request: HttpRequest, declared: Any = Any, status: 
         reply, declared = result, Any if result.body is None else body_type(declared)
     else:
         reply = Reply(result, status)
-    content_type = reply.content_type
+    headers = [as_field(name, value) for name, value in reply.headers.items()]
+    content_type = reply.content_type or encoding_type(reply.body, header(headers, b"content-type"))
     if content_type is None and not isinstance(reply.body, bytes | str | None):
         first_choice = (header(request.headers, b"accept") or b"").partition(b",")[0]
         content_type = MSGPACK if is_msgpack(first_choice.decode("latin-1")) else None
     encoded = encode_answer(reply.body, content_type, declared)
     status = 204 if reply.status == 200 and encoded.body is None else reply.status
-    headers = [as_field("Content-Type", encoded.content_type)] if encoded.content_type else []
-    headers += [as_field(name, value) for name, value in reply.headers.items()]
+    type_header = [as_field("Content-Type", encoded.content_type)] if encoded.content_type else []
+    headers = merge_headers(headers, type_header) if reply.content_type else merge_headers(type_header, headers)
     has_body = not is_head and status not in WITHOUT_BODY
     if is_head and encoded.body is not None:
-        headers.append((b"Content-Length", b"%d" % len(encoded.body)))
+        headers = merge_headers([(b"Content-Length", b"%d" % len(encoded.body))], headers)
     return HttpResponse(status, headers, encoded.body or b"" if has_body else b"")
 
 
@@ -74,14 +76,16 @@ def body_type(declared: Any) -> Any:
     return get_args(declared)[0] if get_origin(declared) is Reply else Any
 
 
-def as_answer(response: HttpResponse, returns: Any, what: str = "the answer", is_head: bool = False) -> Any:
-    """A response as `returns`; the response to a HEAD describes a body but has none. Raises AppError `invalid`, with
-    status 502."""
+def as_answer(
+    response: HttpResponse, returns: Any, what: str = "the answer", is_head: bool = False, host: bytes | None = None
+) -> Any:
+    """A response as `returns`; the response to a HEAD describes a body but has none. `host` is the Host header that the
+    caller set, if any. Raises AppError `invalid`, with status 502."""
     content_type = (header(response.headers, b"content-type") or b"").decode("latin-1")
     body = None if is_head or not (response.body or content_type) else response.body
     try:
         if returns is Reply or get_origin(returns) is Reply:
-            headers = by_name(as_the_app_said(response.headers))
+            headers = by_name(as_the_app_said(response.headers, host))
             value = decode(body, content_type, body_type(returns))
             return Reply(value, response.status, headers, content_type or None)
         return decode(body, content_type, returns)

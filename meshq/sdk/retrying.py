@@ -1,7 +1,8 @@
 """Repeating a failed call by the rules of the mesh: only `retryable` problems, not before `Retry-After`, with jitter,
-within the timeout."""
+within a time limit."""
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -31,9 +32,14 @@ class Retry:
     attempts: int = 3
     """The first attempt counts too."""
     within: Seconds | None = None
-    """After this time no attempt begins. None: the call's own timeout, or the running handler's deadline."""
+    """The time limit for all attempts and pauses together; the call's `timeout` applies to each attempt. None: no
+    limit. In either case no retry starts after the running handler's deadline."""
     first: Seconds = 0.1
     most: Seconds = 5.0
+
+    def __post_init__(self) -> None:
+        if self.within is not None and not seconds(self.within):
+            raise ValueError("within=0 leaves no time for an attempt: pass a positive duration, or None for no limit")
 
     def pause(self, attempt: int, problem: Problem, left: float | None, random: Callable[[], float]) -> float | None:
         """Seconds to wait after the failed `attempt` (from 1), or None to give up. `left` is the seconds that
@@ -45,12 +51,14 @@ class Retry:
         return None if left is not None and pause >= left else pause
 
 
-async def retrying(call: Callable[[], Awaitable[T]], retry: Retry) -> T:
+async def retrying(call: Callable[[float], Awaitable[T]], retry: Retry) -> T:
     """Repeat `call` until it succeeds or `retry` gives up; then raise the last Problem.
+
+    `call` receives the seconds that remain of `retry.within`, or infinity, and must finish in that time.
 
     Example:
         >>> calls = []
-        >>> async def flaky() -> str:
+        >>> async def flaky(remaining: float) -> str:
         ...     calls.append(1)
         ...     if len(calls) < 3:
         ...         raise Problem("unavailable")
@@ -58,23 +66,21 @@ async def retrying(call: Callable[[], Awaitable[T]], retry: Retry) -> T:
         >>> asyncio.run(retrying(flaky, Retry(first=0.001)))
         'done'
     """
-    loop = asyncio.get_running_loop()
-    until = _until(loop.time(), retry.within)
-    attempt = 1
+    now = asyncio.get_running_loop().time
+    ends_at = math.inf if retry.within is None else now() + seconds(retry.within)
+    context = current()
+    handler_seconds = None if context is None else context.time_left
+    last_start = ends_at if handler_seconds is None else min(ends_at, now() + handler_seconds)
+    attempt, previous_error = 1, ""
     while True:
         try:
-            return await call()
+            return await call(max(0.0, ends_at - now()))
         except Problem as problem:
-            left = None if until is None else until - loop.time()
-            pause = retry.pause(attempt, problem, left, random.random)
+            pause = retry.pause(attempt, problem, last_start - now(), random.random)
             if pause is None:
+                if previous_error:  # the last attempt may have failed only because little time was left
+                    problem.add_note(f"attempt {attempt - 1} failed with {previous_error}")
                 raise
+            previous_error = str(problem)
         await asyncio.sleep(pause)
         attempt += 1
-
-
-def _until(now: float, within: Seconds | None) -> float | None:
-    context = current()
-    left = None if context is None else context.time_left
-    given = [seconds(each) for each in (within, left) if each is not None]
-    return now + min(given) if given else None

@@ -234,14 +234,14 @@ async def test_what_cannot_be_sent_is_said_before_it_is(
         assert await mesh.call("orders", "/items/1") == {"id": 1, "limit": 10, "name": None}
 
 
-async def test_retries_follow_what_the_mesh_says_inside_the_timeout(sdk: SdkClients, run: str) -> None:
+async def test_retries_follow_what_the_mesh_says_within_their_limit(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
         held = partial(mesh.call, "orders", f"POST /broken/{run}")
         problem = await refused(held(retry=Retry(attempts=3, first=0.01)))
         assert (problem.code, problem.status) == ("handler-failed", 500)
         assert sdk.seen.of(run) == [1, 1, 1]
-        # Retry-After is 60 s, which is beyond the timeout, so the call fails without waiting.
-        call = mesh.call("orders", "POST /refuse/429", timeout=59, retry=Retry(attempts=9))
+        # Retry-After is 60 s, which is beyond the limit, so the call fails without waiting.
+        call = mesh.call("orders", "POST /refuse/429", retry=Retry(attempts=9, within=59))
         assert (await asyncio.wait_for(refused(call), 55)).code == "sold-out"
 
 

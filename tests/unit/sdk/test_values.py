@@ -185,8 +185,6 @@ def test_a_retried_call_keeps_its_key() -> None:
     keys = [dict(request.headers).get(b"Idempotency-Key") for request in asked]
     assert keys[0] is not None
     assert keys == [keys[0], keys[0], keys[0], None]
-    timeouts = [int(dict(request.headers)[b"Meshq-Timeout"][:-2]) for request in asked[:3]]
-    assert 5000 >= timeouts[0] >= timeouts[1] >= timeouts[2] > 4000
 
 
 # --- retries ------------------------------------------------------------------------------------------------------------------
@@ -211,11 +209,11 @@ def test_pauses() -> None:
 def test_it_gives_up_with_the_last_problem_and_lets_other_errors_pass() -> None:
     calls: list[int] = []
 
-    async def failing() -> None:
+    async def failing(remaining: float) -> None:
         calls.append(1)
         raise Problem("overloaded", str(len(calls)))
 
-    async def broken() -> None:
+    async def broken(remaining: float) -> None:
         calls.append(1)
         raise KeyError("a")
 

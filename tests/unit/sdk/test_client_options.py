@@ -1,0 +1,165 @@
+"""The `headers`, `timeout` and `retry` options of the SDK client."""
+
+import asyncio
+from typing import Any
+
+import msgpack
+import pytest
+
+from meshq import AppError, Reply, Retry, Service
+from tests.support.harness import Harness
+
+transports = pytest.mark.parametrize("link", [True, False], ids=["link", "http"])
+
+
+# --- headers ----------------------------------------------------------------------------------------------------------
+
+
+@transports
+@pytest.mark.parametrize("method", ["call", "send", "publish"])
+async def test_headers_replace_defaults_and_options_replace_headers(harness: Harness, method: str, link: bool) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
+    orders.app.respond_with(200)
+    send = getattr(orders.sdk(link=link), method)
+    target = ["paid"] if method == "publish" else ["orders", "POST /"]
+    options = {"headers": {"CONTENT-type": "application/xml", "idempotency-KEY": "header"}, "retry": Retry()}
+
+    await send(*target, "<order/>", **options)
+    await harness.settle()
+    await send(*target, "a,b", **options, content_type="text/csv", idempotency_key="option")
+    await harness.settle()
+    await send(*target, "<order/>", **options, idempotency_key="")
+    await harness.settle()
+
+    assert [
+        (request.headers.get_list("Content-Type"), request.headers.get_list("Idempotency-Key"))
+        for request in orders.app.requests
+    ] == [(["application/xml"], ["header"]), (["text/csv"], ["option"]), (["application/xml"], [])]
+
+
+@transports
+async def test_headers_of_a_received_request_can_be_forwarded(harness: Harness, link: bool) -> None:
+    orders = await harness.start("orders", MESHQ_ORIGINS="local")
+    orders.app.respond_with(201, headers={"Location": "https://shop.example/orders/7"})
+    mesh = orders.sdk(link=link)
+    headers = {
+        "host": "shop.example",
+        "origin": "https://shop.example",
+        "content-length": "999",
+        "transfer-encoding": "chunked",
+        "connection": "upgrade",
+        "upgrade": "websocket",
+        "expect": "100-continue",
+        "prefer": "return=minimal, wait=5",
+    }
+
+    reply = await mesh.call("orders", "POST /", b"tea", headers=headers, returns=Reply)
+    ticket = await mesh.send("orders", "POST /", b"tea", headers=headers, returns=Reply)
+
+    assert reply.headers["Location"] == "https://shop.example/orders/7"
+    assert (await ticket.result()).status == 201
+    assert [
+        (request.headers.get_list("Host"), request.headers.get_list("Prefer"), request.body)
+        for request in orders.app.requests
+    ] == [(["shop.example"], [headers["prefer"]], b"tea")] * 2
+
+
+@pytest.mark.parametrize(
+    ("value", "content_type", "body"),
+    [
+        ('{"a":1}', "application/json", b'{"a":1}'),
+        ({"a": 1}, "text/plain", b'{"a":1}'),
+        ({"a": 1}, "application/msgpack", msgpack.packb({"a": 1})),
+    ],
+)
+async def test_content_type_header_applies_to_requests_and_replies(
+    harness: Harness, value: Any, content_type: str, body: bytes
+) -> None:
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    orders.app.respond_with(200)
+    service = Service("checkout", mesh=checkout.sdk())
+
+    @service.get("/")
+    async def handle() -> Reply:
+        await checkout.sdk().call("orders", "POST /", value, headers={"content-type": content_type})
+        return Reply(value, headers={"content-type": content_type})
+
+    await checkout.serve(service)
+    response = await orders.call("checkout")
+
+    for message in (orders.app.requests[0], response):
+        assert (message.headers.get_list("Content-Type"), message.body) == ([content_type], body)
+
+
+# --- timeouts and retries ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("timeout", "route_timeout", "within", "starts", "seconds"),
+    [
+        (2, "30s", None, [0, 2, 4], 6),
+        (2, "30s", 60, [0, 2, 4], 6),
+        (2, "30s", 3, [0, 2], 3),
+        (20, "30s", 3, [0], 3),
+        (None, "30s", 3, [0], 3),
+        (None, "2s", 5, [0, 2, 4], 5),
+    ],
+)
+async def test_timeout_limits_each_attempt_and_within_limits_all(
+    harness: Harness, timeout: float | None, route_timeout: str, within: float | None, starts: list[int], seconds: int
+) -> None:
+    orders = await harness.start("orders")
+    await harness.set_route("orders", timeout=route_timeout)
+    began = harness.now
+
+    with pytest.raises(TimeoutError):
+        await orders.sdk().call("orders", "GET /", timeout=timeout, retry=Retry(within=within, first=0.001))
+
+    assert [round(request.received_at - began) for request in orders.app.requests] == starts
+    assert round(harness.now - began) == seconds
+
+
+async def test_retry_after_a_timeout_gets_the_response_of_the_first_attempt(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, json=7, after=3)
+
+    assert await orders.sdk().call("orders", "POST /", timeout=2, retry=Retry()) == 7
+    assert len(orders.app.requests) == 1
+
+
+async def test_error_of_the_last_attempt_names_the_previous_error(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    call = harness.spawn(orders.sdk().call("orders", "GET /", timeout=2, retry=Retry(within=2)))
+    (await orders.app.next_request()).respond(503, b"database unavailable")
+
+    with pytest.raises(TimeoutError, match="database unavailable"):
+        await call
+
+
+async def test_retry_after_is_honoured_unless_it_exceeds_within(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(503, headers={"Retry-After": "5"})
+
+    for within, attempts in ((4, 1), (None, 1 + 3)):
+        with pytest.raises(AppError):
+            await orders.sdk().call("orders", "GET /", timeout=1, retry=Retry(within=within))
+        assert len(orders.app.requests) == attempts
+
+
+@transports
+async def test_within_limits_send_and_publish(harness: Harness, link: bool) -> None:
+    orders = await harness.start("orders")
+    mesh, retry, began = orders.sdk(link=link), Retry(within=1), harness.now
+
+    with harness.faults.hold_confirms(orders):
+        errors = await asyncio.gather(
+            mesh.send("orders", "POST /", retry=retry), mesh.publish("paid", retry=retry), return_exceptions=True
+        )
+
+    assert [isinstance(error, TimeoutError) for error in errors] == [True, True]
+    assert round(harness.now - began) == 1
+
+
+def test_within_must_be_positive() -> None:
+    with pytest.raises(ValueError, match="within"):
+        Retry(within=0)

@@ -1,0 +1,111 @@
+"""An idempotency key that the SDK generated never blocks a retry."""
+
+import asyncio
+import json
+from base64 import urlsafe_b64encode
+from typing import Any
+
+import pytest
+
+from meshq import Context, MeshError, Problem, Retry, Service
+from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.core.idempotency import Keeping
+from tests.support.harness import Harness, Pod, Response
+
+REPROCESSED = "meshq_idempotency_reprocessed_total"
+GENERATED = {"Meshq-Idempotency-Generated": "1"}
+
+
+def bearer(signature: str) -> dict[str, str]:
+    claims = urlsafe_b64encode(json.dumps({"sub": "ann"}).encode()).decode()
+    return {"Authorization": f"Bearer e30.{claims}.{signature}"}
+
+
+def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
+    return pod.call("orders", "POST /pay", headers={"Idempotency-Key": "k", **headers})
+
+
+@pytest.mark.parametrize(
+    ("cause", "method", "link"),
+    [
+        (None, "call", True),
+        ("quota", "call", True),
+        ("quota", "call", False),
+        ("quota", "send", True),
+        ("refreshed token", "call", True),
+    ],
+)
+async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
+    harness: Harness, cause: str | None, method: str, link: bool
+) -> None:
+    if cause == "quota":
+        # The response never fits. The result of one `send` does, but only if the earlier results have expired.
+        harness.store = EmbeddedStore(harness.clock, keeping=Keeping(room=120_000, result=0.5))
+    orders, jobs = await harness.start("orders"), await harness.start_client("jobs", MESHQ_RETRY="2:1s")
+    orders.app.respond_with(200, bytes(70_000))
+    service, mesh, sizes = Service("jobs", mesh=jobs.sdk()), jobs.sdk(link=link), list[int]()
+
+    @service.post("/run")
+    async def run(ctx: Context) -> None:
+        headers = bearer(str(len(sizes)) if cause == "refreshed token" else "valid")
+        response: Any = await getattr(mesh, method)("orders", "POST /text", headers=headers, returns=bytes)
+        sizes.append(len(response if method == "call" else await response.result()))
+        if len(sizes) < 3:
+            raise Problem("database-unavailable")
+
+    await jobs.serve(service)
+    call_id = await orders.send("jobs", "POST /run")
+    await asyncio.sleep(3)
+    assert (await harness.control("POST /v1/dead/jobs.v1/replay", json={"all": True})).status == 200
+    await harness.until(lambda: len(sizes) == 3)
+
+    repeats = 0 if cause is None else 2
+    assert (sizes, (await orders.result(call_id)).status) == ([70_000] * 3, 204)
+    assert (len(orders.app.requests), await orders.metric(REPROCESSED)) == (1 + repeats, repeats)
+    assert sum("generated its idempotency key" in record.getMessage() for record in harness.logs) == repeats
+    assert not any("Meshq-Idempotency-Generated" in request.headers for request in orders.app.requests)
+
+
+@pytest.mark.parametrize(
+    "options", [{"idempotency_key": "k"}, {"headers": {"Idempotency-Key": "k", **GENERATED}}], ids=["option", "header"]
+)
+async def test_key_of_the_app_gets_answer_not_kept(harness: Harness, options: dict[str, Any]) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
+    orders.app.respond_with(200, bytes(1001))
+
+    for code in ("bad-gateway", "answer-not-kept"):
+        with pytest.raises(MeshError, match=code):
+            await orders.sdk().call("orders", "POST /", retry=Retry(), **options)
+
+    assert len(orders.app.requests) == 1
+
+
+async def test_repeat_with_a_forged_token_neither_gets_nor_replaces_the_stored_response(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, b"secret")
+    await pay(orders, GENERATED | bearer("valid"))
+
+    for status in (401, 200):
+        orders.app.respond_with(status, b"other")
+        assert (await pay(orders, GENERATED | bearer("forged"))).body == b"other"
+
+    assert ((await pay(orders, GENERATED | bearer("valid"))).body, len(orders.app.requests)) == (b"secret", 3)
+
+
+async def test_generated_key_does_not_share_the_record_of_an_equal_app_key(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.handler = lambda request: request.respond(200, b"%d" % len(orders.app.requests))
+
+    assert [(await pay(orders, headers)).body for headers in ({}, GENERATED) * 2] == [b"1", b"2"] * 2
+
+
+async def test_concurrent_repeats_are_processed_once_and_share_the_new_response(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_MAX_BODY="1000")
+    orders.app.respond_with(200, bytes(1001))
+    await pay(orders, GENERATED)
+    orders.app.respond_with(200, b"short", after=1)
+
+    responses = await asyncio.gather(*(pay(orders, GENERATED) for _ in range(3)))
+
+    assert ([response.body for response in responses], len(orders.app.requests)) == ([b"short"] * 3, 2)
+    assert (await orders.metric(REPROCESSED), await orders.metric("meshq_repeated_keys_total")) == (1, 2)
