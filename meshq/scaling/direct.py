@@ -21,6 +21,7 @@ from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, Scale, Sc
 from meshq.core.scaling.values import EVERY
 from meshq.ports import Clock, RegistryAway
 from meshq.scaling.figures import Signals, Wishes
+from meshq.scaling.first_start import needs_first_start
 from meshq.tasks import happens
 
 log = logging.getLogger(__name__)
@@ -123,13 +124,13 @@ class DirectScaler:
             end()
 
     async def look(self) -> None:
-        """One pass over all targets, or only over those with new decisions, if there are any."""
+        """One pass over all targets, or only over those with new decisions or no signal, if any decision is new."""
         changed, self._changed = self._changed, set()
         self._called.clear()
         for target in self._targets:
             if not self._signals.leading:
                 self._ordered.clear()  # another leader may change them
-            elif not changed or target.topic in changed:
+            elif not changed or target.topic in changed or self._signals.of_topic(target.topic) is None:
                 await self._follow(target)
 
     def _call(self, topic: str) -> None:
@@ -138,10 +139,14 @@ class DirectScaler:
 
     async def _follow(self, target: ScaledDeployment) -> None:
         signal = self._signals.of_topic(target.topic, Wishes(min=target.min, max=target.max))
-        if signal is None or signal.decision.desired is None:
-            return
         try:
-            await self._bring(target, signal.decision.desired, signal.decision.stale)
+            if signal is None:
+                if needs_first_start(self._signals, target.topic, only_from_zero=True):
+                    await self._bring(target, target.min or 1, stale=True)
+            elif signal.decision.desired is not None:
+                await self._bring(target, signal.decision.desired, signal.decision.stale)
+            else:
+                return
         except ClusterFault as fault:
             if self._faults.get(target.name) != str(fault):
                 self._faults[target.name] = str(fault)

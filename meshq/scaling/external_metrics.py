@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qs, unquote
 
 from meshq.core.http import READS, HttpRequest, HttpResponse, as_json
+from meshq.core.names import BadName, check_service, parse_major, parse_topic, topic
 from meshq.scaling.figures import LABELS, Signals, labels, values, why_unknown
+from meshq.scaling.first_start import needs_first_start
 
 GROUP = "external.metrics.k8s.io"
 VERSION = "v1beta1"
@@ -64,23 +66,51 @@ def _values(signals: Signals, metric: str, query: str) -> HttpResponse:
     except ValueError as error:
         return _status(400, "BadRequest", f"labelSelector: {error}")
     found = [signal for signal in signals.all() if matches(selector, dict(zip(LABELS, labels(signal), strict=True)))]
-    if not found and signals.fault:
-        return _status(503, "ServiceUnavailable", signals.fault)
     items = []
+    if not found and METRICS[metric] == "desired_replicas":
+        required = _required_labels(selector)
+        if (name := _topic_of(required)) and needs_first_start(signals, name):
+            items.append(_item(metric, required, datetime.now(UTC), 1))
+    if not found and not items and signals.fault:
+        return _status(503, "ServiceUnavailable", signals.fault)
     for signal in found:
         figure = values(signal).get(METRICS[metric])
         if figure is None:
             return _status(503, "ServiceUnavailable", f"{metric} is unknown for {why_unknown(signals, signal)}")
-        items.append(
-            {
-                "metricName": metric,
-                "metricLabels": dict(zip(LABELS, labels(signal), strict=True)),
-                "timestamp": datetime.fromtimestamp(signal.at_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
-                "window": 0,
-                "value": quantity(figure),
-            }
-        )
+        at = datetime.fromtimestamp(signal.at_ms // 1000, UTC)
+        items.append(_item(metric, dict(zip(LABELS, labels(signal), strict=True)), at, figure))
     return as_json({"kind": _KIND, "apiVersion": GROUP_VERSION, "metadata": {}, "items": items})
+
+
+def _item(metric: str, metric_labels: Mapping[str, str], at: datetime, value: float) -> dict[str, Any]:
+    return {
+        "metricName": metric,
+        "metricLabels": metric_labels,
+        "timestamp": at.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "window": 0,
+        "value": quantity(value),
+    }
+
+
+def _required_labels(selector: Sequence["Requirement"]) -> dict[str, str]:
+    """The labels of a selector that requires exactly one value for each of its keys; empty for any other selector."""
+    required = {each.key: min(each.values) for each in selector if each.values and len(each.values) == 1}
+    return required if len(required) == len(selector) and matches(selector, required) else {}
+
+
+def _topic_of(required: Mapping[str, str]) -> str:
+    """The topic or service that these labels name; "" if no signal could ever have them."""
+    try:
+        if "topic" in required:
+            service, major = parse_topic(required["topic"])
+        elif "version" in required:
+            service, major = required.get("service", ""), parse_major(required["version"])
+        else:
+            return check_service(required["service"]) if required.keys() == {"service"} else ""
+        name = topic(check_service(service), major)
+    except BadName:
+        return ""
+    return name if required.items() <= set(zip(LABELS, (service, str(major), name), strict=True)) else ""
 
 
 def quantity(value: float) -> str:

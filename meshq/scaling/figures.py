@@ -68,6 +68,10 @@ class Signals(Protocol):
         """Why there are no figures, and what to do; "" when all is well."""
 
     @property
+    def registry_available_for(self) -> float | None:
+        """Seconds for which the registry has responded to every evaluation; None if it missed the last one."""
+
+    @property
     def leading(self) -> bool | None:
         """Whether this replica of the server holds the lease; None if it takes no part in the election."""
 

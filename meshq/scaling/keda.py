@@ -16,8 +16,11 @@ from meshq.core.errors import Code, refuse
 from meshq.core.maps import BadMap, MapReader
 from meshq.core.names import check_service, parse_major, topic
 from meshq.core.scaling.policy import ANY_MAX, read_policy
+from meshq.core.scaling.values import EVERY
 from meshq.core.selectors import parse_selector
 from meshq.scaling.figures import NO_WISHES, Signal, Signals, Wishes, desired, why_missing, why_unknown
+from meshq.scaling.first_start import needs_first_start
+from meshq.tasks import happens
 
 KEYS = ("service", "version", *Wishes._fields)
 ALIKE = 0.8
@@ -32,6 +35,10 @@ class Trigger(NamedTuple):
     major: int | None
     """None: the current one, and the versions that replace it in a rollout."""
     wishes: Wishes
+
+    @property
+    def topic(self) -> str:
+        return self.service if self.major is None else topic(self.service, self.major)
 
 
 def read(metadata: Mapping[str, str]) -> Trigger:
@@ -103,8 +110,10 @@ class KedaScaler:
     def desired(self, metadata: Mapping[str, str]) -> int:
         """Raises Refused (unavailable) if the number is stale or unknown."""
         asked = read(metadata)
-        signal = self._signal(asked)
+        signal = self._signals.of_topic(asked.topic, asked.wishes)
         if signal is None:
+            if needs_first_start(self._signals, asked.topic):
+                return asked.wishes.min or 1
             raise refuse(Code.UNAVAILABLE, why_missing(self._signals, asked.service, asked.major))
         if signal.policy.min > signal.policy.max:
             raise refuse(
@@ -124,20 +133,19 @@ class KedaScaler:
         while not self._closing:
             # Taken before the look, so that a change during the look is not missed.
             changed = self._changes.setdefault(asked.service, asyncio.Event())
-            if (signal := self._signal(asked)) is not None:
+            if (signal := self._signals.of_topic(asked.topic, asked.wishes)) is not None:
                 active = _active(signal)
                 if active is not None and (active is not told or _asleep(signal)):
                     told = active
                     yield active
-            await changed.wait()
+            elif needs_first_start(self._signals, asked.topic, only_from_zero=True):
+                told = True
+                yield True
+            await happens(changed, EVERY if signal is None else None)  # a topic without a signal reports no changes
 
     def _changed(self, of_topic: str) -> None:
         if changed := self._changes.pop(of_topic.partition(".")[0], None):
             changed.set()
-
-    def _signal(self, asked: Trigger) -> Signal | None:
-        name = asked.service if asked.major is None else topic(asked.service, asked.major)
-        return self._signals.of_topic(name, asked.wishes)
 
 
 def _active(signal: Signal) -> bool | None:

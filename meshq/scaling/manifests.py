@@ -41,6 +41,11 @@ def manifest(plan: ManifestPlan, kind: str) -> str:
             return _direct(plan)
 
 
+def _first_start(matchers: str) -> str:
+    """A PromQL expression that is 1 if the registry has no matching topic, and empty otherwise (first_start.py)."""
+    return f"(absent(meshq_scale_signal_stale{{{matchers}}}) and on() meshq_signals_topics_complete == 1)"
+
+
 # --- the direct mode --------------------------------------------------------------------------------------------------
 
 
@@ -115,8 +120,8 @@ data:
       resources:
         namespaced: false # else only series that have the namespace of the HPA would count
       # max, because every replica of `meshq signals` has the series, and an HPA adds up what it gets. Add no
-      # `or vector(0)`: an absent series means unknown, not 0.
-      metricsQuery: 'max(<<.Series>>{{<<.LabelMatchers>>}}) by (service, version)'
+      # `or vector(0)`: an absent series means unknown, not 0. The second part starts a version that has never run.
+      metricsQuery: 'max(<<.Series>>{{<<.LabelMatchers>>}}) by (service, version) or {_first_start("<<.LabelMatchers>>")}'
 """
 
 
@@ -180,8 +185,8 @@ def _keda_prometheus(plan: ManifestPlan) -> str:
     metadata: # text alone: numbers need their quotes
       serverAddress: {json.dumps(plan.prometheus)}
       # max, because every replica of `meshq signals` has the series. Add no `or vector(0)`: an absent series
-      # means unknown, not 0.
-      query: {json.dumps(f"max({SERIES}{{{matching}}})")}
+      # means unknown, not 0. The second part starts a version that has never run.
+      query: {json.dumps(f"max({SERIES}{{{matching}}}) or {_first_start(matching)}")}
       threshold: "1"
       # Usually "true": an absent series would count as 0 and end every pod. With "false" KEDA leaves them.
       ignoreNullValues: "false"

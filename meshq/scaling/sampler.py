@@ -8,7 +8,7 @@ Each replica of the server samples on its own, and agreeing.py aligns their answ
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
@@ -84,14 +84,17 @@ class Sampler:
     """Returns why the broker's answer lacks figures; "" if it seems complete."""
     speaks: bool = True
     """Whether other replicas may follow this one."""
+    initially_zero: Collection[str] = ()
+    """Topics whose decisions start from zero replicas, however many instances are running."""
 
     def __post_init__(self) -> None:
         self.pass_seconds: float | None = None
         """The duration of the last look; None before the first."""
+        self._registry_available_since: float | None = None
         self._sampling = Sampling()
         self._wholes = Wholes()
         self._sleeping = Sleeping()
-        self._table = SignalTable(self._policy)
+        self._table = SignalTable(self._policy, self.initially_zero)
         self._continued = Continued()
         self._restoring = Restoring(self.registry)
         self._agreeing = Agreeing(self.registry, self.clock, secrets.token_hex(4), speaks=self.speaks)
@@ -116,6 +119,11 @@ class Sampler:
         return "; ".join(dict.fromkeys(filter(None, (*self._faults.values(), self.missing()))))
 
     @property
+    def registry_available_for(self) -> float | None:
+        since = self._registry_available_since
+        return None if since is None else self.clock.monotonic() - since
+
+    @property
     def leading(self) -> bool | None:
         return None if self.role is None else self.role.now
 
@@ -134,6 +142,10 @@ class Sampler:
     def on_look(self, callback: Callable[[float], None]) -> None:
         """`callback` receives the duration of each look in seconds. It replaces any earlier callback."""
         self._look_took = callback
+
+    def activate(self, topic: str) -> None:
+        """Give the topic at least one replica for its idle time, as a message to it does."""
+        self._table.wake(topic, self.clock.monotonic(), self.clock.mesh_ms())
 
     def _tell(self, topic: str) -> None:
         for callback in tuple(self._callbacks):
@@ -163,6 +175,8 @@ class Sampler:
         )
         if picture is not None:
             self._continued.see(picture, self.clock.monotonic())
+        if picture is None or self._registry_available_since is None:
+            self._registry_available_since = None if picture is None else self.clock.monotonic()
         self._decide(queues, picture, reports)
         if (word := self._agreeing.followed) is not None:
             self._table.adopt(word.answers)  # at once, so that no client sees this replica's own decision

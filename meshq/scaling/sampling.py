@@ -139,6 +139,7 @@ class Sampling:
             age_is_bound=known.calls > 0,
             oldest_call=max((each.oldest_open for each in calls), default=None),
             other_queues=other_queues,
+            starting={each.state for each in topic.instances} == {State.STARTING},
         )
 
     def _all_told(self, sums: _Sums, existing: Sequence[str], mesh: MeshFigures) -> bool:

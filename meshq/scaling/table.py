@@ -1,7 +1,7 @@
 """The decisions for every topic, by its own policy and by each other policy that a client asked for."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from meshq.core.scaling import decide
@@ -46,8 +46,9 @@ class _Row:
 class SignalTable:
     """`policy` gives the scaling policy of a topic. Times are seconds of the samples' clock, `at_ms` is mesh time."""
 
-    def __init__(self, policy: Callable[[Topic], ScalingPolicy]) -> None:
+    def __init__(self, policy: Callable[[Topic], ScalingPolicy], initially_zero: Collection[str] = ()) -> None:
         self._policy = policy
+        self._initially_zero = initially_zero
         self._rows: dict[str, _Row] = {}
         self._takers: dict[str, list[_Row]] = {}
         """Topic -> the rows whose replicas take its messages."""
@@ -63,6 +64,8 @@ class SignalTable:
         for topic in topics:
             sample, policy = samples[topic.name], self._policy(topic)
             row = self._rows.get(topic.name) or _Row(topic, policy, at_ms)
+            if not row.samples and topic.name in self._initially_zero:
+                row.followed[NO_WISHES].memory = ScalingHistory(desired=0)
             row.topic, row.policy, row.at_ms, row.woken_at = topic, policy, at_ms, None
             row.samples.append(sample)
             _advance(row, sample)

@@ -154,6 +154,7 @@ def _joined(parts: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
         age_is_bound=any(part.age_is_bound for part in parts),
         oldest_call=_known(max, (part.oldest_call for part in busy)),
         other_queues=any(part.other_queues for part in parts),
+        starting=any(part.starting for part in parts),
     )
 
 

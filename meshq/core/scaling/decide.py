@@ -113,6 +113,8 @@ def _was_busy(before: Sample | None, sample: Sample) -> bool:
     """Whether there is work, or was since the last sample. Only `done` shows short work between two samples."""
     if sample.waiting or sample.in_flight or sample.spooled or sample.besides != "":
         return True
+    if sample.starting or (before is not None and before.starting):
+        return True  # an app subscribes just after it becomes ready, so the idle time must not begin earlier
     return sample.done is None or (before is not None and sample.done != before.done)
 
 

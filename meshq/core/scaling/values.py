@@ -97,6 +97,8 @@ class Sample:
     unknown."""
     other_queues: bool = False
     """The set of queues changed since the last sample, so the arrivals since then are unknown."""
+    starting: bool = False
+    """There are instances, and none of them has been ready yet."""
 
 
 @dataclass(frozen=True, slots=True)

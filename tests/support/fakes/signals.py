@@ -47,6 +47,7 @@ def never_counted(service: str = "orders", major: int = 2) -> Signal:
 class ToldSignals:
     def __init__(self, *signals: Signal) -> None:
         self.fault = ""
+        self.registry_available_for: float | None = None
         self.current = 2
         """The major that is meant by the name of a service alone."""
         self.leading: bool | None = None

@@ -1,7 +1,6 @@
 """Autoscaling of real sidecars: from their load reports and the broker's statistics to a replica count."""
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -9,12 +8,12 @@ from typing import Any
 import pytest
 
 from meshq.core import topology
-from meshq.core.scaling import deployment
 from meshq.ports import Publication
 from meshq.scaling.app import instances
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.sampler import Leading
+from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import AppRequest, Harness, Pod
 
 IDLE = {"idle": "20s"}
@@ -249,29 +248,6 @@ async def test_call_activates_a_service_at_zero_before_the_next_evaluation(harne
 
     assert await anext(activity) is True
     assert harness.now - began < 0.1
-
-
-class FakeDeployment:
-    """The Kubernetes API of one Deployment. Its pods are never deleted."""
-
-    def __init__(self, names: Sequence[str]) -> None:
-        self.replicas = len(names)
-        self.costs: dict[str, int | None] = dict.fromkeys(names)
-
-    async def scale(self, namespace: str, name: str) -> deployment.Scale:
-        return deployment.Scale(self.replicas, "app=orders", "1")
-
-    async def set_replicas(self, namespace: str, name: str, replicas: int, version: str) -> None:
-        self.replicas = replicas
-
-    async def pods(self, namespace: str, selector: str) -> list[deployment.Pod]:
-        return [deployment.Pod(name, cost=cost) for name, cost in self.costs.items()]
-
-    async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
-        self.costs[pod] = cost
-
-    async def scalers(self, namespace: str, name: str) -> list[str]:
-        return []
 
 
 async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_work_is_done(harness: Harness) -> None:

@@ -41,6 +41,7 @@ class Decided:
         self.leading: bool | None = True
         self.leader = "this"
         self.fault = ""
+        self.registry_available_for: float | None = None
         self._callbacks: list[Callable[[str], None]] = []
 
     def decide(self, topic: str, desired: int | None, stale: bool = False) -> None:

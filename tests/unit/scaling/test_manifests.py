@@ -5,8 +5,12 @@ one of the model, and has to come out of it as it went in. There is no such desc
 compared with the documented ones."""
 
 import json
+import subprocess
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 import typer
@@ -23,7 +27,7 @@ from meshq.scaling.external_metrics import GROUP_VERSION, METRICS
 from meshq.scaling.figures import GAUGES, LABELS, Wishes, rows, values
 from meshq.scaling.keda import Trigger, read
 from meshq.scaling.manifests import METRIC, SERIES
-from tests.support.fakes.signals import ToldSignals, signal
+from tests.support.fakes.signals import ToldSignals, signal, stale
 
 MODELS = {
     "HorizontalPodAutoscaler": client.V2HorizontalPodAutoscaler,
@@ -146,7 +150,7 @@ def test_keda_through_prometheus_takes_absent_for_unknown() -> None:
         "metricType": "AverageValue",
         "metadata": {
             "serverAddress": "http://prom.mon:9090",
-            "query": 'max(meshq_scale_desired_replicas{service="orders",version="2"})',
+            "query": ANY,
             "threshold": "1",
             "ignoreNullValues": "false",
         },
@@ -237,9 +241,41 @@ def test_the_rule_for_prometheus_adapter_keeps_absent_series_absent() -> None:
     series = one("HorizontalPodAutoscaler", text)["spec"]["metrics"][0]["external"]["metric"]["name"]
     assert rule["seriesQuery"] == f'{{__name__="{series}"}}'
     assert rule["resources"] == {"namespaced": False}
-    assert rule["metricsQuery"] == "max(<<.Series>>{<<.LabelMatchers>>}) by (service, version)"
     assert series.removeprefix("meshq_scale_") in GAUGES
     assert {"service", "version"} <= set(LABELS)
+
+
+@pytest.mark.needs_program("promtool")
+def test_prometheus_queries_start_an_unknown_version_and_have_no_value_for_a_stale_one(tmp_path: Path) -> None:
+    keda = printed("orders@2", "--for", "keda", "--prometheus", "http://prom.mon:9090")
+    keda_query = one("ScaledObject", keda)["spec"]["triggers"][0]["metadata"]["query"]
+    config = one("ConfigMap", printed("orders@2", "--for", "prometheus-adapter"))["data"]["config.yaml"]
+    template = YAML(typ="safe", pure=True).load(config)["externalRules"][0]["metricsQuery"]
+    adapter_query = template.replace("<<.Series>>", SERIES).replace(
+        "<<.LabelMatchers>>", 'service="orders",version="2"'
+    )
+    cases = []
+    for signals, complete, expected in [
+        ([signal("orders", 2, 3)], True, [3]),
+        ([signal("orders", 2, 0)], True, [0]),
+        ([stale("orders", 2)], True, []),
+        ([signal("orders", 1, 3)], True, [1]),
+        ([], False, []),
+    ]:
+        told = ToldSignals(*signals)
+        metrics = SignalMetrics(GAUGES, LABELS, partial(rows, told), lambda: None, "1.2.3", partial(bool, complete))
+        lines = [line.rsplit(" ", 1) for line in metrics.render().decode().splitlines() if not line.startswith("#")]
+        samples = [{"labels": "{}", "value": value} for value in expected]
+        queries = [{"expr": f"sum({query})", "exp_samples": samples} for query in (keda_query, adapter_query)]
+        series = [{"series": name, "values": value} for name, value in lines]
+        cases.append({"interval": "1m", "input_series": series, "promql_expr_test": queries})
+    (tmp_path / "test.yaml").write_text(json.dumps({"tests": cases}))
+
+    result = subprocess.run(
+        ["promtool", "test", "rules", tmp_path / "test.yaml"], capture_output=True, text=True, timeout=60, check=False
+    )
+
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 # --- the direct mode --------------------------------------------------------------------------------------------------------

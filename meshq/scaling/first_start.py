@@ -1,0 +1,46 @@
+"""The first start of a workload whose topic is not in the registry.
+
+Such a workload has no queues and no subscriptions, so no message can activate it. It needs one replica to create them.
+The topic exists as soon as that replica registers. From then on the ordinary decision applies, in which the idle time
+begins only when the replica is ready (core/scaling/decide.py). The registry is the only state, so a restart of
+`meshq signals` repeats nothing.
+"""
+
+import logging
+from functools import lru_cache
+
+from meshq.core.continued import RETURN_WITHIN
+from meshq.scaling.figures import Signals
+
+logger = logging.getLogger(__name__)
+
+
+def knows_all_topics(signals: Signals) -> bool:
+    """Whether a topic without a signal certainly has no running instance.
+
+    A registry that has just become available may have lost its data, and instances need time to register again.
+    """
+    return (signals.registry_available_for or 0.0) >= RETURN_WITHIN
+
+
+def needs_first_start(signals: Signals, topic: str, *, only_from_zero: bool = False) -> bool:
+    """Return whether to request one replica for a topic that has no signal.
+
+    Args:
+        signals: The source of the missing signal.
+        topic: The topic, or the name of a service.
+        only_from_zero: The caller leaves running replicas alone, so it need not wait for them to register again.
+    """
+    needed = signals.registry_available_for is not None if only_from_zero else knows_all_topics(signals)
+    if needed:
+        _log_once(topic)
+    return needed
+
+
+@lru_cache(maxsize=1000)
+def _log_once(topic: str) -> None:
+    logger.warning(
+        "%s is not in the registry; requesting one replica so that it can register and subscribe. "
+        "If it is already running, correct the service name and version in its autoscaler",
+        topic,
+    )

@@ -1,0 +1,28 @@
+"""An in-memory `DeploymentApi`, for direct scaling in virtual time."""
+
+from collections.abc import Sequence
+
+from meshq.core.scaling import deployment
+
+
+class FakeDeployment:
+    """The Kubernetes API of one Deployment. Its pods are never deleted."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.replicas = len(names)
+        self.costs: dict[str, int | None] = dict.fromkeys(names)
+
+    async def scale(self, namespace: str, name: str) -> deployment.Scale:
+        return deployment.Scale(self.replicas, "app=orders", "1")
+
+    async def set_replicas(self, namespace: str, name: str, replicas: int, version: str) -> None:
+        self.replicas = replicas
+
+    async def pods(self, namespace: str, selector: str) -> list[deployment.Pod]:
+        return [deployment.Pod(name, cost=cost) for name, cost in self.costs.items()]
+
+    async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
+        self.costs[pod] = cost
+
+    async def scalers(self, namespace: str, name: str) -> list[str]:
+        return []

@@ -1,0 +1,112 @@
+"""Autoscalers start a version that has never run, keep it until it has subscribed, and then scale it to zero."""
+
+import asyncio
+import json
+from urllib.parse import quote
+
+import pytest
+
+from meshq.core.errors import Refused
+from meshq.core.http import HttpRequest
+from meshq.scaling import external_metrics
+from meshq.scaling.app import instances
+from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
+from meshq.scaling.keda import KedaScaler
+from meshq.scaling.sampler import Leading, Sampler
+from tests.support.fakes.deployment import FakeDeployment
+from tests.support.harness import Harness
+
+TRIGGER = {"service": "mailer", "version": "2", "idle": "1s"}
+
+
+def run_sampler(harness: Harness) -> Sampler:
+    leader = Leading(harness.store, "signals-1")
+    sampler = harness.sampler(role=leader)
+    harness.spawn(leader.run())
+    harness.spawn(sampler.run())
+    return sampler
+
+
+def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desired-replicas") -> list[str]:
+    path = f"/apis/{external_metrics.GROUP_VERSION}/namespaces/shop/{metric}?labelSelector={quote(selector)}"
+    response = external_metrics.answer(sampler, HttpRequest(b"GET", path.encode(), [], None))
+    return [item["value"] for item in json.loads(response.body).get("items", [])]
+
+
+async def test_new_version_gets_a_replica_until_it_has_been_ready_and_is_not_started_again(harness: Harness) -> None:
+    await (await harness.start("mailer", "1.0.0")).terminate()
+    scaler = KedaScaler(run_sampler(harness))
+    activity = scaler.activity(TRIGGER)
+    assert await anext(activity) is True
+    assert await anext(activity) is True, "repeated, because KEDA may have failed to start the pod"
+    await asyncio.sleep(15)
+    assert (scaler.desired(TRIGGER), scaler.desired({**TRIGGER, "version": "1"})) == (1, 0)
+
+    mailer = harness.create("mailer", "2.0.0")
+    await mailer.start()
+    await asyncio.sleep(34)
+    assert scaler.desired(TRIGGER) == 1, "the app is not ready yet"
+    await mailer.app.start()
+    await asyncio.sleep(4)
+    assert scaler.desired(TRIGGER) == 1, "the app may still be subscribing"
+    await asyncio.sleep(10)
+    assert scaler.desired(TRIGGER) == 0
+
+    await mailer.terminate()
+    restarted = KedaScaler(run_sampler(harness))
+    await asyncio.sleep(20)
+    assert (scaler.desired(TRIGGER), restarted.desired(TRIGGER)) == (0, 0)
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(26)
+    assert scaler.desired(TRIGGER) == 0
+
+
+async def test_unknown_version_has_no_replica_count_until_instances_could_register_again(harness: Harness) -> None:
+    sampler = run_sampler(harness)
+    scaler = KedaScaler(sampler)
+    await asyncio.sleep(20)
+    with harness.faults.outage("registry"):
+        await asyncio.sleep(30)
+        with pytest.raises(Refused):
+            scaler.desired(TRIGGER)
+
+    await asyncio.sleep(12)
+    with pytest.raises(Refused):
+        scaler.desired(TRIGGER)
+    assert external_metric(sampler, "service=mailer") == []
+    await asyncio.sleep(12)
+    assert scaler.desired(TRIGGER) == scaler.desired({"service": "mailer"}) == 1
+
+
+async def test_external_metric_is_one_only_for_a_selector_that_names_an_unknown_topic(harness: Harness) -> None:
+    sampler = run_sampler(harness)
+    await asyncio.sleep(16)
+
+    for selector in ("service=mailer", "service=mailer,version=2", "topic=mailer.v2", "service in (mailer)"):
+        assert external_metric(sampler, selector) == ["1"], selector
+    for selector in (
+        "", "version=2", "service!=mailer", "service=mailer,version!=1", "service=mailer,version=2.0.0",
+        "service=mailer,team=a", "service=orders,topic=mailer.v2", "service in (a,b)", "service=a,service=b",
+    ):  # fmt: skip
+        assert external_metric(sampler, selector) == [], selector
+    assert external_metric(sampler, "service=mailer", "meshq-waiting-messages") == []
+
+
+@pytest.mark.parametrize(("pods", "expected"), [([], 1), (["a", "b"], 2)])
+async def test_direct_scaling_starts_an_unknown_version_and_never_removes_its_pods(
+    harness: Harness, pods: list[str], expected: int
+) -> None:
+    await harness.start("orders")  # its decisions must not crowd out the target that has none
+    cluster, targets = FakeDeployment(pods), [ScaledDeployment("shop", "mailer", "mailer.v2")]
+    with harness.faults.outage("registry"):
+        sampler = run_sampler(harness)
+        drains = Drains(lambda topic: instances(sampler.picture, topic), harness.registry.order_drain, harness.clock)
+        await asyncio.sleep(1)
+        harness.spawn(DirectScaler(sampler, cluster, targets, drains).run())  # type: ignore[arg-type]
+        await asyncio.sleep(10)
+        assert cluster.replicas == len(pods)
+
+    await asyncio.sleep(5)
+    assert cluster.replicas == expected
+    await asyncio.sleep(20)
+    assert cluster.replicas == expected
