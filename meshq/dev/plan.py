@@ -76,6 +76,14 @@ class PlannedReplica:
         """Whether it runs from the start, whatever the scaling signal says."""
         return self.replica < self.app.at_start
 
+    @property
+    def starts_to_subscribe(self) -> bool:
+        """Whether it runs briefly at the start, because its app has `min: 0` and could not subscribe otherwise.
+
+        This happens in every run, since the app's code may have changed.
+        """
+        return self.replica == self.app.at_start == 0
+
 
 class Scaled(NamedTuple):
     """An app whose number of replicas follows the scaling signal of its topic."""

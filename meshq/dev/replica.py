@@ -27,6 +27,12 @@ LAST_ANSWERS = 5.0
 """Seconds that a sidecar may drain after its app has ended. It may be waiting for another app that has ended too."""
 LOOK_EVERY = 5.0
 """Seconds between two looks at the ports of an app that is not ready."""
+SUBSCRIBE_SECONDS = 0.2
+"""An app that keeps running has subscribed when it has been ready this long without changing its subscriptions."""
+SUBSCRIBE_SECONDS_BEFORE_STOP = 3.0
+"""The same for an app that is then stopped. It is longer, because a later subscription would never be created."""
+MAX_SUBSCRIBE_SECONDS = 15.0
+"""Limits the wait for an app that keeps changing its subscriptions."""
 
 
 @dataclass(eq=False, repr=False)  # the environments may have secrets
@@ -39,8 +45,6 @@ class Replica:
     output: Output
     clock: Clock
     ready_within: float
-    on_ready: Callable[[], None]
-    """Called when the replica first becomes ready."""
     on_hopeless: "Callable[[Replica], None]"
     """Called if the replica is not ready after `ready_within` seconds, or its app has been given up."""
 
@@ -86,6 +90,19 @@ class Replica:
     def start_app(self) -> None:
         self.app.start()
         self._tasks.start(self._watch(), f"watch {self.label}")
+
+    async def wait_until_subscribed(self) -> None:
+        """Wait until the app is ready and has had time to create its subscriptions, or the replica is being removed."""
+        while not (self.ready or self.leaving):  # noqa: ASYNC110 - readiness is itself polled
+            await asyncio.sleep(WATCH_EVERY)
+        needed = SUBSCRIBE_SECONDS if self.unit.at_start else SUBSCRIBE_SECONDS_BEFORE_STOP
+        ready_since = now = self.clock.monotonic()
+        deadline = now + MAX_SUBSCRIBE_SECONDS
+        while min(now - ready_since, self.sidecar.subscriptions_unchanged_for) < needed and now < deadline:
+            await asyncio.sleep(WATCH_EVERY)
+            now = self.clock.monotonic()
+            if not self.unit.at_start and self._why_not_ready():
+                ready_since = now
 
     async def drain(self) -> None:
         """Take no new messages, and wait until the app has finished the others. Idempotent."""
@@ -156,7 +173,6 @@ class Replica:
             await asyncio.sleep(WATCH_EVERY)
         self.ready = True
         self.output.said(self.label, f"ready after {took:.1f} s")
-        self.on_ready()
 
     def look(self) -> None:
         self.why_not = self._why_not_ready()

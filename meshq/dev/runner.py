@@ -19,14 +19,14 @@ from meshq.dev.output import RUNNER, terminal
 from meshq.dev.plan import Plan, PlannedReplica
 from meshq.dev.process import ENDED_BY_US, Guard
 from meshq.dev.replica import WATCH_EVERY, Replica, Replicas
-from meshq.dev.scaling import Asleep, ReplicaScaler
+from meshq.dev.scaling import ReplicaScaler
 from meshq.dev.servers import Servers, settings_of
 from meshq.dev.state import AlreadyRunning, Folder, Running
 from meshq.ports import RegistryAway
 from meshq.scaling.on_demand import OnDemand
 from meshq.scaling.sampler import Sampler
 from meshq.settings import BadSettings, SettingFault
-from meshq.tasks import Tasks, happens, in_time
+from meshq.tasks import Tasks, happens
 from meshq_sidecar.api.listening import PortTaken
 
 DRAIN_SECONDS = 25.0
@@ -62,9 +62,9 @@ class Runner:
         self._ready_within = ready_within
         self._clock = SystemClock()
         self._guard = Guard()
-        self._asleep: list[Asleep] = []
         self._scaler: ReplicaScaler | None = None
-        self._all_ready = False
+        self._starting: Sequence[Replica] = ()
+        """The replicas that were started with the run; empty once all are ready."""
         self._failures: list[str] = []
         self._over = asyncio.Event()
         self._signals = 0
@@ -108,7 +108,9 @@ class Runner:
             settings_of(unit)  # so that a fault in one is found before anything runs
         there = servers.connect(self._plan, folder.path, self._clock, stack)
         self._replicas = Replicas(lambda unit: self._replica(unit, there))
-        first = [self._replicas.add(unit) for unit in self._plan.units if unit.at_start]
+        self._starting = first = [
+            self._replicas.add(unit) for unit in self._plan.units if unit.at_start or unit.starts_to_subscribe
+        ]
         control = Control(there.mesh, self._about, tokens=self._tokens(folder), look_every=there.count_every)
         stack.push_async_callback(control.close)
         try:
@@ -131,9 +133,12 @@ class Runner:
             self._output.said(RUNNER, f"warning: {warning}", wrong=True)
         stack.push_async_callback(self._tasks.close)
         for replica in first:
+            if replica.unit.starts_to_subscribe:
+                self._output.said(replica.label, "starting once so that it can subscribe")
             replica.start_app()
         if self._plan.scaled:
-            await self._start_scaling(there, stack)
+            self._start_scaling(there, stack)
+        self._tasks.start(self._announce_ready(), "wait until all apps are ready")
 
     def _tokens(self, folder: Folder) -> Tokens:
         """Accepts the secrets in the environment, and the folder's secret, which `meshq control token` uses locally."""
@@ -151,50 +156,36 @@ class Runner:
             await asyncio.sleep(WATCH_EVERY)
 
     def _replica(self, unit: PlannedReplica, there: Servers) -> Replica:
-        sidecar, within = there.make_sidecar(unit), self._ready_within
-        return Replica(
-            unit, sidecar, self._guard, self._output, self._clock, within, self._look_at_all, self._on_hopeless
-        )
+        sidecar = there.make_sidecar(unit)
+        return Replica(unit, sidecar, self._guard, self._output, self._clock, self._ready_within, self._on_hopeless)
 
-    async def _start_scaling(self, there: Servers, stack: AsyncExitStack) -> None:
+    def _start_scaling(self, there: Servers, stack: AsyncExitStack) -> None:
         stack.push_async_callback(there.registry.close)
-        stack.push_async_callback(there.broker.close)
-        await there.broker.open()
         apps = {app.topic: app for app in self._plan.scaled}
-        self._asleep = [
-            Asleep(app.name, settings_of(app.units[0]), there.broker, there.registry)
-            for app in apps.values()
-            if not app.policy.min
-        ]
-        sampler = Sampler(
+        self._sampler = Sampler(
             there.list_queues,
             there.registry,
             self._clock,
             every=there.count_every,
             own_policy=lambda topic: apps[topic.name].policy if topic.name in apps else None,
+            initially_zero={app.topic for app in apps.values() if not app.policy.min},
         )
-        there.mesh.scale = OnDemand(sampler, self._clock, runs=True)
-        self._scaler = ReplicaScaler(tuple(apps.values()), self._replicas, sampler, self._output)
+        there.mesh.scale = OnDemand(self._sampler, self._clock, runs=True)
+        self._scaler = ReplicaScaler(tuple(apps.values()), self._replicas, self._sampler, self._output)
         self._scaler.start()
-        self._tasks.start(self._scale(sampler), "look how many replicas there should be")
+        self._tasks.start(self._sampler.run(), "look how many replicas there should be")
 
-    async def _scale(self, sampler: Sampler) -> None:
-        """Registers the sleeping apps first, because the sampler wakes only topics that it has seen."""
-        if not await in_time(asyncio.gather(*(asleep.run() for asleep in self._asleep)), self._ready_within):
-            self._over.set()
-            return
-        self._look_at_all()
-        await sampler.run()
+    async def _finish_startup(self, replica: Replica) -> None:
+        await replica.wait_until_subscribed()
+        if self._scaler is not None and replica.unit.starts_to_subscribe:
+            await self._scaler.release(replica, self._sampler.activate)
 
-    def _look_at_all(self) -> None:
-        """Announces once that all apps are ready. Call it whenever one becomes ready."""
-        expected: list[Replica | Asleep] = [
-            *(replica for replica in self._replicas.all if replica.unit.at_start),
-            *self._asleep,
-        ]
-        if self._all_ready or not all(each.ready for each in expected):
+    async def _announce_ready(self) -> None:
+        """Print the ready line when no event can be lost any more, and idle apps with `min: 0` are at zero."""
+        await asyncio.gather(*map(self._finish_startup, self._starting))
+        if self._over.is_set():
             return
-        self._all_ready = True
+        self._starting = ()
         count = sum(unit.at_start for unit in self._plan.units)
         match count:
             case 0:
@@ -260,13 +251,10 @@ class Runner:
 
     def _find_failures(self) -> None:
         """Call this before the apps are told to end."""
-        for asleep in self._asleep:
-            if not asleep.ready:
-                self._failures.append(f"{asleep.label} cannot get messages while it has no replica: {asleep.why_not}")
         for replica in self._replicas.all:
             if replica.leaving:
                 continue
-            due = replica.hopeless or (replica.unit.at_start and not self._all_ready)
+            due = replica.hopeless or replica in self._starting
             if due and not replica.ready and replica.why_not:
                 who = replica.label if replica.blames_app else f"the sidecar of {replica.label}"
                 self._failures.append(f"{who} never became ready: {replica.why_not}")

@@ -30,9 +30,8 @@ class Servers(NamedTuple):
     mesh: ControlledMesh
     make_sidecar: Callable[[PlannedReplica], Sidecar]
     """Raises meshq.settings.BadSettings, ValueError, OSError."""
-    broker: Broker
-    """`broker` and `registry` are the runner's own connections, not yet opened."""
     registry: Registry
+    """The runner's own connection."""
     list_queues: ListQueues
     count_every: float
     """Seconds after which the queues have new figures."""
@@ -72,7 +71,7 @@ def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Se
     else:
         list_queues, every = management(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock), EVERY
     mesh = mesh_on(broker("meshq control"), registry(), list_queues, clock, every)
-    return Servers(mesh, make_sidecar, broker("meshq dev"), registry(), list_queues, every)
+    return Servers(mesh, make_sidecar, registry(), list_queues, every)
 
 
 def _counted(hub: EmbeddedHub) -> ListQueues:

@@ -393,6 +393,15 @@ class Sidecar:
     def in_flight(self) -> int:
         return self._drain.in_flight
 
+    @property
+    def has_received_messages(self) -> bool:
+        return bool(self.in_flight or self._local.counts.by_topic())
+
+    @property
+    def subscriptions_unchanged_for(self) -> float:
+        """Seconds since the app last created, changed or deleted a subscription."""
+        return self._subscriptions_api.unchanged_for
+
     async def finish(self) -> None:
         """Take no new messages, return those that have not started, and wait for those at the app, at most
         MESHQ_DRAIN_TIMEOUT. The app can still call others, because it may need them to finish."""

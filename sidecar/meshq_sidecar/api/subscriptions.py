@@ -1,6 +1,8 @@
 """`/v1/subscriptions` on port 3600. GET lists all; PUT, GET and DELETE concern one."""
 
+import asyncio
 import json
+import math
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from typing import Any
@@ -29,6 +31,15 @@ class SubscriptionsApi:
     listens: bool
     durable: bool = True
 
+    def __post_init__(self) -> None:
+        self._pending = 0
+        self._changed_at = -math.inf
+
+    @property
+    def unchanged_for(self) -> float:
+        """Seconds since the app's last PUT or DELETE completed; 0 while one is in progress."""
+        return 0.0 if self._pending else asyncio.get_running_loop().time() - self._changed_at
+
     def handle(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
         method = exchange.request.method
         name = unquote(target.partition(b"?")[0][len(PATH) + 1 :].decode("latin-1"))
@@ -50,7 +61,11 @@ class SubscriptionsApi:
                 exchange.respond(await work)
             except Refused as refused:
                 exchange.respond(refused.problem.as_response())
+            finally:
+                self._pending -= 1
+                self._changed_at = asyncio.get_running_loop().time()
 
+        self._pending += 1
         self.tasks.start(answer(), what)
 
     def _get(self, name: str) -> HttpResponse:

@@ -70,7 +70,7 @@ class Log:
 
 def burst(folder: Path, dev: Dev, sidecar: str, messages: int) -> Log:
     """To a worker at zero, until it is at zero again."""
-    assert ask(dev.control, "GET", "/v1/services/worker").status == 200, "known before it ever ran"
+    assert ask(dev.control, "GET", "/v1/services/worker").status == 200, "known at zero replicas"
     assert send(sidecar, 0).status == 202
     dev.wait_for("worker: 0 -> 1 replicas: a message came while there was no replica")  # not at the next look
     for number in range(1, messages):
@@ -130,7 +130,7 @@ def test_on_a_real_broker_a_message_and_an_event_wake_an_app(
         dev.wait_for("the app is ready")
         event = ask(sidecar, "POST", "/v1/publish/orders.placed", "{}")
         assert event.status == 202
-        assert "Meshq-Subscribers" not in event.headers, "its queue was made before it ever ran"
+        assert "Meshq-Subscribers" not in event.headers, "its queue exists at zero replicas"
         dev.wait_for("worker: 0 -> 1 replicas: ")
         assert send(sidecar, 1).status == 202
         until(lambda: (folder / "log.txt").exists() and Log(folder).done.keys() == {"/placed", "/1"})
@@ -138,3 +138,55 @@ def test_on_a_real_broker_a_message_and_an_event_wake_an_app(
         assert Log(folder).done == {"/placed": 1, "/1": 1}
         assert list(dev.pids()) == ["caller"]
         assert dev.end() == 0, dev.text
+
+
+SUBSCRIBER = """
+import pathlib, sys
+from meshq import Service
+mailer = Service("mailer", version="1.0.0")
+@mailer.on(sys.argv[1])
+def handle(event: dict) -> None:
+    pathlib.Path(sys.argv[1]).touch()
+mailer.run()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scaling", [{"scale": {"min": 0, "max": 1}}, {}], ids=["at-zero", "running"])
+def test_sdk_subscriber_gets_an_event_published_right_after_the_ready_line(
+    tmp_path: Path, scaling: dict[str, Any]
+) -> None:
+    folder, first = tmp_path / "mesh", free_ports()
+    for event in ("documents.ready", "documents.deleted"):  # the second run has the first one's state, and new code
+        mailer = echo("mailer", first + 10, command=f"{sys.executable} mailer.py {event}", **scaling)
+        write_mesh(folder, echo("caller", first), mailer)
+        (folder / "mailer.py").write_text(SUBSCRIBER)
+        with running(folder, "--control-port", "0") as dev:
+            dev.wait_for("(app is|apps are) ready")
+            assert ("mailer" in dev.pids()) == (not scaling)
+            assert ask(f"http://127.0.0.1:{first}", "POST", f"/v1/publish/{event}", "{}").status == 202
+            until((folder / event).exists)
+            assert dev.end() == 0, dev.text
+
+
+@pytest.mark.long
+def test_app_with_min_zero_keeps_its_first_replica_if_it_is_called_during_startup(tmp_path: Path) -> None:
+    folder = tmp_path / "mesh"
+    sidecar = scaled_mesh(folder, 0.0, {"max": 1})
+    with running(folder, "--control-port", "0") as dev:
+        dev.wait_for("worker.* ready after")
+        pids = dev.pids()
+        assert ask(sidecar, "POST", "/v1/call/worker/1", "").status == 200
+        dev.wait_for("the app is ready")
+        assert dev.pids() == pids
+        assert dev.status()["scaled"][0]["desired"] == 1
+        assert dev.end() == 0, dev.text
+
+
+@pytest.mark.long
+def test_run_fails_if_an_app_with_min_zero_never_becomes_ready(tmp_path: Path) -> None:
+    folder = tmp_path / "mesh"
+    write_mesh(folder, echo("worker", free_ports(), command="exit 3", scale={"min": 0, "max": 1}))
+    with running(folder, "--control-port", "0", "--ready-within", "1s") as dev:
+        assert dev.ended() == 1
+        assert "worker never became ready" in dev.text

@@ -1,5 +1,4 @@
-"""Replicas that come and go in `meshq dev`: real apps and sidecars over the embedded broker, at signals that the test gives; and what
-is made for an app before its first replica."""
+"""Autoscaling in `meshq dev`: real apps and sidecars on the embedded broker, with signals that the test sets."""
 
 import asyncio
 import io
@@ -14,23 +13,17 @@ from socket import create_server
 from types import SimpleNamespace
 from typing import Any
 
-from meshq.adapters import choose
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.tls import SYSTEM
 from meshq.core.http import HttpRequest
-from meshq.core.names import parse_version
 from meshq.core.selectors import parse_address
 from meshq.dev import checks, meshfile, servers
 from meshq.dev.output import Output
 from meshq.dev.plan import Plan, PlannedReplica, make_plan
 from meshq.dev.process import Guard
 from meshq.dev.replica import Replica, Replicas
-from meshq.dev.scaling import Asleep, ReplicaScaler, victims
-from meshq.settings import Settings, load
+from meshq.dev.scaling import ReplicaScaler, victims
 from tests.support.fakes.signals import ToldSignals, signal
 from tests.support.processes.dev_mesh import free_ports, wait_gone
-from tests.support.registries import EmbeddedRegistryHub
 
 SECONDS = 60
 
@@ -111,7 +104,6 @@ class ScaledWorker:
             self._output,
             self._clock,
             SECONDS,
-            lambda: None,
             lambda replica: self.hopeless.append(replica.label),
         )
 
@@ -256,68 +248,5 @@ def test_the_sidecar_that_listens_for_all_goes_last(tmp_path: Path) -> None:
             unit = replace(second.unit, intercept={free_ports(): parse_address("other")})
             busy: Any = SimpleNamespace(unit=unit, sidecar=SimpleNamespace(in_flight=1))
             assert victims([first, busy], 1) == [busy]
-
-    asyncio.run(story())
-
-
-# --- before the first replica -------------------------------------------------------------------------------------------------
-
-SETTINGS = {
-    "MESHQ_SERVICE": "worker",
-    "MESHQ_SERVICE_VERSION": "1.2.0",
-    "MESHQ_APP_PORT": "8001",
-    "MESHQ_BROKER_URL": "embedded:",
-    "MESHQ_REGISTRY_URL": "embedded:",
-    "MESHQ_SUBSCRIBE": "one:x.y@1=/x,all:x.z@1=/z:broadcast",
-}
-
-
-def settings(**more: str) -> Settings:
-    return load({**SETTINGS, **more})
-
-
-def test_what_waits_for_a_first_replica_has_where_to_wait() -> None:
-    async def story() -> None:
-        clock = SystemClock()
-        hub, known = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock)
-        broker = hub.connect("meshq-control")
-        await broker.open()
-        for version in ("1.2.0", "1.3.0", "1.2.0"):
-            asleep = Asleep("worker", settings(MESHQ_SERVICE_VERSION=version), broker, known.connect())
-            assert not asleep.ready
-            await asleep.run()
-            assert (asleep.ready, asleep.why_not) == (True, "")
-            service = known.snapshot().services["worker"]
-            assert (dict(service.majors), service.instances) == ({1: parse_version(version)}, ())
-        revision = known.snapshot().revision
-        await Asleep("worker", settings(), broker, known.connect()).run()
-        assert known.snapshot().revision == revision, "it is known already"
-        own = {name for name in hub.queue_names if name.startswith("meshq.worker.")}
-        assert own == {
-            "meshq.worker.v1.call",
-            "meshq.worker.v1.work",
-            "meshq.worker.v1.dead",
-            "meshq.worker.v1.on.one",
-            "meshq.worker.results",
-        }
-        await hub.close()
-
-    asyncio.run(story())
-
-
-def test_a_broker_that_is_away_is_waited_for(free_port: int) -> None:
-    async def story() -> None:
-        clock = SystemClock()
-        broker = choose.broker(f"amqp://127.0.0.1:{free_port}/", "test", "meshq-control", clock, SYSTEM)
-        asleep = Asleep("worker", settings(), broker, EmbeddedRegistryHub(clock).connect())
-        await broker.open()
-        async with asyncio.timeout(SECONDS):
-            waiting = asyncio.ensure_future(asleep.run())
-            while str(free_port) not in asleep.why_not:  # noqa: ASYNC110 - another connection attempt changes it
-                await asyncio.sleep(0.02)
-        assert not asleep.ready
-        waiting.cancel()
-        await asyncio.gather(waiting, return_exceptions=True)
-        await broker.close()
 
     asyncio.run(story())
