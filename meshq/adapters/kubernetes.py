@@ -246,7 +246,7 @@ class Kubernetes:
             "metadata": {"namespace": metadata["namespace"], "name": f"{metadata['name'][:200].rstrip('-.')}.{digest}"},
             "involvedObject": {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", **about},
             "type": "Warning",
-            "reason": "NotServed",
+            "reason": "NotApplied",
             "message": message[:MAX_EVENT],
             "source": {"component": "meshq gateway"},
             "firstTimestamp": now,

@@ -7,8 +7,7 @@ model. A backend is a mesh address. `mode`, `maxBody`, `access` and the top-leve
 
 import ipaddress
 import re
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -21,7 +20,7 @@ from meshq.core.http import carry, controls, is_path
 from meshq.core.selectors import Address, parse_address
 from meshq.core.units import parse_duration_ms, parse_size
 from meshq.gateway.callbacks import Url, read_allowed
-from meshq.gateway.matching import normal_path
+from meshq.gateway.matching import Conditions, normal_path
 from meshq.settings import BadSettings, yaml_file
 from meshq.settings.yaml_file import Document, StrictModel
 
@@ -198,6 +197,12 @@ class RequestMirror(StrictModel):
     percent: Annotated[int, Field(ge=0, le=100)] | None = None
     fraction: Fraction | None = None
 
+    @model_validator(mode="after")
+    def _has_one_share(self) -> Self:
+        if self.percent is not None and self.fraction is not None:
+            raise ValueError("give either percent or fraction")
+        return self
+
     @property
     def share(self) -> float:
         if self.fraction is not None:
@@ -251,11 +256,18 @@ class Filter(BackendFilter):
     cors: Cors | None = None
 
 
+def _each_once(filters: Sequence[BackendFilter]) -> Sequence[BackendFilter]:
+    kinds = [each.kind for each in filters if each.kind != "request_mirror"]
+    if len(set(kinds)) < len(kinds):
+        raise ValueError("the same filter is there twice: put both into one")
+    return filters
+
+
 class BackendRef(StrictModel):
     name: Annotated[Address | None, _parsed(parse_address)]
     """None (only from Kubernetes) answers 500, as the Gateway API requires for a Service that does not exist."""
     weight: Annotated[int, Field(ge=0, le=1_000_000)] = 1
-    filters: tuple[BackendFilter, ...] = ()
+    filters: Annotated[tuple[BackendFilter, ...], AfterValidator(_each_once)] = ()
 
 
 class Timeouts(StrictModel):
@@ -323,7 +335,7 @@ class Rule(StrictModel):
 
     name: Text = ""
     matches: Annotated[tuple[Match, ...], Field(min_length=1)] = (Match(),)
-    filters: tuple[Filter, ...] = ()
+    filters: Annotated[tuple[Filter, ...], AfterValidator(_each_once)] = ()
     backend_refs: tuple[Annotated[BackendRef, _given_as("name")], ...] | None = None
     timeouts: Timeouts = Timeouts()
     mode: AnswerMode = AnswerMode.WAIT
@@ -332,10 +344,7 @@ class Rule(StrictModel):
 
     @model_validator(mode="after")
     def _fits_together(self) -> Self:
-        kinds = Counter(each.kind for each in self.filters)
-        for kind, count in kinds.items():
-            if count > 1 and kind != "request_mirror":
-                raise ValueError("the same filter is there twice: put both into one")
+        kinds = {each.kind for each in self.filters}
         redirects, rewrites = "request_redirect" in kinds, "url_rewrite" in kinds
         if redirects and (rewrites or self.backend_refs):
             raise ValueError("requestRedirect answers the request, so leave out backendRefs and urlRewrite")
@@ -350,6 +359,16 @@ class Rule(StrictModel):
             changed = each.request_redirect or each.url_rewrite
             if changed is not None and changed.path is not None:
                 yield changed.path.replace_prefix_match is not None
+
+
+class RejectingRule(Rule):
+    """Stands in for a Kubernetes rule that the gateway cannot apply, and returns 500 for its requests. Without it, a
+    broader rule would serve them and bypass whatever the original rule checks.
+    """
+
+    backend_refs: tuple[BackendRef, ...] = ()
+    conditions: tuple[Conditions, ...]
+    """Replaces `matches`, which cannot hold an invalid match."""
 
 
 class HttpRoute(StrictModel):
@@ -407,6 +426,7 @@ class FromKubernetes(StrictModel):
 
     service: Annotated[Text, Field(pattern=r"^[a-z0-9-]+/[a-z0-9-]+$")]
     service_per_gateway: bool = False
+    ignored_annotations: tuple[Text, ...] = ()
 
 
 class GatewayFile(StrictModel):
@@ -439,6 +459,8 @@ class Sources:
 
     file: Path
     config: GatewayFile
+    reserved_hosts: frozenset[tuple[int, str]] = frozenset()
+    """Ports and hostnames whose requests no broader listener may take, even if their own listener is invalid."""
 
     @property
     def files(self) -> list[Path]:
@@ -470,10 +492,21 @@ def parse(text: str) -> GatewayFile:
             "service": "give the Service before the gateway as namespace/name",
         }
         raise BadSettings(document.faults(error, GatewayFile, shapes=shapes)) from error
-    faults = [document.fault(place, message) for place, message in _contradictions(config)]
+    faults = [
+        document.fault(place, message) for place, message in (*_empty_values(document.at()), *_contradictions(config))
+    ]
     if faults:
         raise BadSettings(faults)
     return config
+
+
+def _empty_values(value: object, place: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
+    """Finds keys whose empty value would lift a restriction. A template with an unset variable produces them."""
+    if value is None or (value == [] and place[-1] in ("networks", "audiences", "hostnames", "listeners")):
+        yield place, "is empty: give a value, or remove the key"
+    elif isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _empty_values(item, (*place, key))
 
 
 def _contradictions(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:

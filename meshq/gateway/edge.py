@@ -29,7 +29,7 @@ from meshq.gateway.callbacks import NAMED_IN, find
 from meshq.gateway.cors import without_cors
 from meshq.gateway.forwarding import Peer, introduce
 from meshq.gateway.later import Later
-from meshq.gateway.matching import Asked, normal_path
+from meshq.gateway.matching import Asked, Matched, fold_path, lenient_path, normal_path
 from meshq.gateway.outside import outside, without_reason
 from meshq.gateway.rules import Backend, PreparedRule, Rules, location, new_path, taken_off
 from meshq.messaging.calling import Caller
@@ -105,6 +105,12 @@ class Edge:
         found = rules.table.find(port, name, asked)
         if found is None:
             raise refuse(Code.UNKNOWN_SERVICE, "no route of this gateway takes this host, path and method")
+        if rules.lenient_table is not None:
+            lenient = lenient_path(path)
+            if lenient is None or _is_bypass(
+                found, rules.lenient_table.find(port, name, Asked(request.method, lenient, query, carried.headers))
+            ):
+                raise refuse(Code.BAD_REQUEST, "the path is another spelling of a restricted path: use the exact one")
         rule, prefix = found
         headers, client, proto = introduce(carried.headers, peer, host, rules.trusts)
         if rule.redirect is not None:
@@ -239,6 +245,14 @@ class _Forwarded:
         _respond(
             self.exchange, rule, HttpResponse(status, self.backend.response.apply(outside(headers)), body), self.headers
         )
+
+
+def _is_bypass(found: Matched[PreparedRule], lenient: Matched[PreparedRule] | None) -> bool:
+    """Whether a lenient app would read the request as one for a rule with another restriction: `/Admin` as `/admin`."""
+    if lenient is None or lenient.rule.restriction in (None, found.rule.restriction):
+        return False
+    # Rules whose paths differ only in spelling are each meant as written.
+    return not found.prefix or lenient.prefix != fold_path(found.prefix)
 
 
 def _respond(exchange: Exchange, rule: PreparedRule, response: HttpResponse, asked: Headers) -> None:

@@ -1,7 +1,7 @@
 """Finds the rule that takes a request, by the precedence of the Gateway API (HTTPRoute v1):
 
 1. the listener with the longest hostname that fits; those of its routes with the longest hostname come first
-2. an exact path, then the longest prefix
+2. an exact path, then a path pattern (only rules that reject have patterns), then the longest prefix
 3. a rule that names a method, then the most headers, then the most query parameters
 4. the first in the file
 
@@ -11,11 +11,13 @@ Paths are compared as some apps read them: decoded, with runs of slashes and bac
 the gateway compared only what was sent, `//admin`, `/%61dmin` and `/admin;x` would bypass the rules for `/admin`."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache, partial
 from itertools import islice
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, Literal, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
+
+from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from meshq.core.http import Headers
 
@@ -26,6 +28,7 @@ Pairs = tuple[tuple[bytes, bytes], ...]
 _ODD = re.compile(rb"[%;\\]|//|/\.")
 _DOTS = re.compile(rb"[/\\]\.{1,2}(?:[/\\]|\Z)")
 _PARAMETERS = re.compile(rb";[^/\\]*")
+_PARAMETERS_OR_FRAGMENT = re.compile(rb";[^/#]*|#.*")
 _SLASHES = re.compile(rb"[/\\]+")
 _SENT_SLASHES = re.compile(rb"(?:/|\\|%2[Ff]|%5[Cc])+")
 MAX_HOST = 253
@@ -42,6 +45,19 @@ def normal_path(path: bytes) -> bytes | None:
     return None if _DOTS.search(decoded) else _SLASHES.sub(b"/", decoded)
 
 
+def lenient_path(path: bytes) -> bytes | None:
+    """Like `normal_path`, but as the most lenient apps read a path: case, a trailing slash and a fragment do not count,
+    and `;x` is removed before decoding.
+    """
+    normal = normal_path(_PARAMETERS_OR_FRAGMENT.sub(b"", path))
+    return None if normal is None else fold_path(normal)
+
+
+def fold_path(normal: bytes) -> bytes:
+    """A normalised path in lower case and without a trailing slash."""
+    return normal.lower().rstrip(b"/")
+
+
 def behind(path: bytes, prefix: bytes) -> bytes:
     """The rest of the path, as sent, after a prefix that matches it."""
     if path.startswith(prefix) and _ODD.search(path) is None:
@@ -49,6 +65,27 @@ def behind(path: bytes, prefix: bytes) -> bytes:
     slashes = islice(_SENT_SLASHES.finditer(path), prefix.count(b"/"), None)
     found = next(slashes, None)
     return b"" if found is None else path[found.start() :]
+
+
+class Pattern(NamedTuple):
+    """A regular expression of a rule that rejects its requests. Dialects differ, so it matches too much rather than too
+    little: anywhere in the value, in any case, and always if it cannot be compiled.
+    """
+
+    part: Literal["path", "header", "query"]
+    name: bytes
+    """The name of the query parameter, or of the header in lower case."""
+    expression: str
+
+
+@lru_cache(maxsize=4096)
+def _compile(expression: str) -> Callable[[str], bool]:
+    """Uses pydantic's engine, which takes linear time. With `re`, one request could block the gateway for minutes."""
+    try:
+        schema = core_schema.str_schema(pattern=f"(?is){expression}", regex_engine="rust-regex")
+        return SchemaValidator(schema).isinstance_python
+    except SchemaError:
+        return lambda _: True
 
 
 class Conditions(NamedTuple):
@@ -61,6 +98,7 @@ class Conditions(NamedTuple):
     headers: Pairs = ()
     """Lower-case names and their values."""
     queries: Pairs = ()
+    patterns: tuple[Pattern, ...] = ()
 
 
 class Asked:
@@ -78,13 +116,20 @@ class Asked:
         self._values: dict[bytes, bytes] | None = None
 
     def fits(self, conditions: Conditions) -> bool:
-        """Whether the method, headers and query match. The caller checks the path."""
-        _, _, method, headers, queries = conditions
+        """Whether the method, headers, query and patterns match. The caller checks `conditions.path`."""
+        _, _, method, headers, queries, patterns = conditions
         if method and method != self.method:
             return False
         if headers and any(self.fields.get(name) != value for name, value in headers):
             return False
+        if patterns and not all(map(self._matches, patterns)):
+            return False
         return not queries or all(self.values.get(name) == value for name, value in queries)
+
+    def _matches(self, pattern: Pattern) -> bool:
+        part, name, expression = pattern
+        value = self.path if part == "path" else (self.fields if part == "header" else self.values).get(name)
+        return value is not None and _compile(expression)(value.decode(errors="replace"))
 
     @property
     def fields(self) -> dict[bytes, bytes]:
@@ -120,14 +165,21 @@ class Paths(Generic[T]):
     def __init__(self, rules: Iterable[tuple[Conditions, T]]) -> None:
         self._exact: dict[bytes, list[tuple[Conditions, Matched[T]]]] = {}
         self._prefixes: dict[bytes, list[tuple[Conditions, Matched[T]]]] = {}
+        self._patterns: list[tuple[Conditions, Matched[T]]] = []
         for conditions, rule in sorted(rules, key=_rank):
-            paths = self._exact if conditions.exact else self._prefixes
-            paths.setdefault(conditions.path, []).append((conditions, Matched(rule, conditions.path)))
+            entry = conditions, Matched(rule, conditions.path)
+            if any(pattern.part == "path" for pattern in conditions.patterns):
+                self._patterns.append(entry)
+            else:
+                (self._exact if conditions.exact else self._prefixes).setdefault(conditions.path, []).append(entry)
         self._lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
 
     def find(self, asked: Asked) -> Matched[T] | None:
         path = asked.path
         for conditions, matched in self._exact.get(path, ()):
+            if asked.fits(conditions):
+                return matched
+        for conditions, matched in self._patterns:
             if asked.fits(conditions):
                 return matched
         for length in self._lengths:
@@ -139,9 +191,9 @@ class Paths(Generic[T]):
         return None
 
 
-def _rank(entry: tuple[Conditions, object]) -> tuple[bool, int, int]:
-    _, _, method, headers, queries = entry[0]
-    return not method, -len(headers), -len(queries)
+def _rank(entry: tuple[Conditions, object]) -> tuple[bool, bool, int, int]:
+    _, _, method, headers, queries, patterns = entry[0]
+    return not patterns, not method, -len(headers), -len(queries)
 
 
 class ByHost(Generic[T]):

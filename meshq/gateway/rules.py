@@ -19,12 +19,13 @@ from meshq.gateway.config import (
     Match,
     PathModifier,
     Redirect,
+    RejectingRule,
     Rule,
     Sources,
 )
 from meshq.gateway.cors import PreparedCors
 from meshq.gateway.forwarding import split_port, within
-from meshq.gateway.matching import Conditions, RouteTable, behind, normal_path
+from meshq.gateway.matching import Conditions, RouteTable, behind, fold_path, normal_path
 from meshq.settings import BadSettings, SettingFault
 
 
@@ -69,11 +70,16 @@ class PreparedRule:
         self.guard = guard
         self.name = "/".join(name for name in (route.name, rule.name) if name) or "gateway"
         """For metrics."""
+        access = route.access if rule.access is None else rule.access
+        self.restriction: AccessRules | Rule | None = None if access == AccessRules() else access
+        """What limits access: the access rules, or the rule itself if it rejects every request."""
         self.durable = rule.mode is AnswerMode.ASYNC
         self.timeout_ms = rule.timeouts.ms
         self.max_body = rule.max_body
         self.request, self.response = _changes(rule.filters)
         self.redirect = next((each.request_redirect for each in rule.filters if each.request_redirect), None)
+        if self.redirect is None and not rule.backend_refs:
+            self.restriction = rule
         self.rewrite = next((each.url_rewrite for each in rule.filters if each.url_rewrite), None)
         cors = next((each.cors for each in rule.filters if each.cors), None)
         self.cors = None if cors is None else PreparedCors(cors)
@@ -147,6 +153,13 @@ class Rules:
     """The URLs to which async answers may be posted."""
     services: frozenset[str] = frozenset()
     """The services that routes name."""
+    lenient_table: RouteTable[PreparedRule] | None = None
+    """`table` for lookups by `lenient_path`. None if all rules have the same restriction, so that none can be bypassed.
+    """
+
+
+_RulesByPort = dict[int, dict[str, dict[str, list[tuple[Conditions, PreparedRule]]]]]
+"""Port -> hostname of the listener -> hostname of the route -> rules."""
 
 
 def prepare(sources: Sources, guards: AccessGuards) -> Rules:
@@ -163,9 +176,10 @@ def prepare(sources: Sources, guards: AccessGuards) -> Rules:
 
     asking: dict[str, AccessGuard] = {}
     limits: dict[str, AccessGuard] = {}
-    ports: dict[int, dict[str, dict[str, list[tuple[Conditions, PreparedRule]]]]] = {}
-    for listener in config.listeners:
-        ports.setdefault(listener.port, {})[listener.hostname] = {}
+    ports: _RulesByPort = {}
+    for port, hostname in (*((each.port, each.hostname) for each in config.listeners), *sources.reserved_hosts):
+        ports.setdefault(port, {})[hostname] = {}
+    restrictions: list[AccessRules | Rule | None] = []
     for number, route in enumerate(config.routes):
         place, rules = f"routes[{number}]", []
         shared = guard(route.access, place, route.name)
@@ -177,7 +191,9 @@ def prepare(sources: Sources, guards: AccessGuards) -> Rules:
                     asking[own.asks] = own
                 if own.mark:
                     limits[own.mark] = own
-            rules += [(_conditions(match), prepared) for match in rule.matches]
+            restrictions.append(prepared.restriction)
+            matches = rule.conditions if isinstance(rule, RejectingRule) else map(_conditions, rule.matches)
+            rules += [(conditions, prepared) for conditions in matches]
         for listener in config.listeners:
             if not route.listeners or listener.name in route.listeners:
                 hosts = ports[listener.port][listener.hostname]
@@ -197,7 +213,22 @@ def prepare(sources: Sources, guards: AccessGuards) -> Rules:
     trusts = within(config.trusted_proxies)
     backends = (each for route in config.routes for rule in route.rules for each in rule.backend_refs or ())
     services = frozenset(each.name.service for each in backends if each.name is not None)
-    return Rules(RouteTable(ports), trusts, status_path, limits, tuple(asking.values()), tuple(receivers), services)
+    lenient = _lenient_table(ports) if any(each != restrictions[0] for each in restrictions) else None
+    return Rules(
+        RouteTable(ports), trusts, status_path, limits, tuple(asking.values()), tuple(receivers), services, lenient
+    )
+
+
+def _lenient_table(ports: _RulesByPort) -> RouteTable[PreparedRule]:
+    def fold(rules: Sequence[tuple[Conditions, PreparedRule]]) -> list[tuple[Conditions, PreparedRule]]:
+        return [(conditions._replace(path=fold_path(conditions.path)), rule) for conditions, rule in rules]
+
+    return RouteTable(
+        {
+            port: {name: {host: fold(rules) for host, rules in hosts.items()} for name, hosts in listeners.items()}
+            for port, listeners in ports.items()
+        }
+    )
 
 
 def _conditions(match: Match) -> Conditions:

@@ -37,6 +37,8 @@ MOST_AGAIN = 60.0
 """The longest backoff for a refused write, in seconds."""
 ABSENT = 10.0
 """Seconds between checks for a kind that is not installed."""
+EVENT_REFRESH = 600.0
+"""Seconds between attempts to recreate the Events, which Kubernetes deletes after an hour."""
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """An in-memory folder for private keys; None means the default temporary folder."""
 
@@ -98,7 +100,8 @@ class Follower:
         self._found: dict[Kind, dict[Name, Object]] = {}
         self._changed = asyncio.Event()
         """Set when the file or an object in use changes."""
-        self._used: GatewayFile | None = None
+        self._used: tuple[GatewayFile, frozenset[tuple[int, str]]] | None = None
+        """The configuration in use, and its reserved hosts."""
         self._in_use: Objects | None = None
         """The objects behind `_used`. None during an update, when every change counts."""
         self._made: Translated | None = None
@@ -123,6 +126,7 @@ class Follower:
             self._tasks.start(self._watch(kind), f"follow objects of Kubernetes: {kind.name}")
         self._tasks.start(self._run(mesh), "use the objects of Kubernetes")
         self._tasks.start(self._write(), "write statuses to Kubernetes")
+        self._tasks.start(self._refresh_events(), "recreate expired Kubernetes Events")
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -219,9 +223,9 @@ class Follower:
                 await asyncio.wait({work})  # a thread cannot be cancelled, and this one writes into the folder
             found = {"listeners": tuple(made.listeners), "routes": tuple(made.routes), "callbacks": _callbacks(file)}
             config = file.config.model_copy(update=found)
-            if config != self._used:
-                await self._use(Sources(Path(folder, "gateway.yaml"), config))
-                self._used = config if file is self._file else None
+            if (config, made.reserved_hosts) != self._used:
+                await self._use(Sources(Path(folder, "gateway.yaml"), config, made.reserved_hosts))
+                self._used = (config, made.reserved_hosts) if file is self._file else None
         self._in_use = objects
         return made
 
@@ -250,6 +254,12 @@ class Follower:
                     failed[what] = FailedWrite(str(fault), pause, clock() + pause)
             for new in sorted({each.fault for each in failed.values()} - {each.fault for each in before.values()}):
                 logger.warning("objects in Kubernetes are not up to date: %s; trying again", new)
+
+    async def _refresh_events(self) -> None:
+        while True:
+            await asyncio.sleep(EVENT_REFRESH)
+            self._warned.clear()
+            self._to_write.set()
 
     def _wanted(self, made: Translated) -> Iterator[tuple[tuple[str, str], Callable[[], Awaitable[None]]]]:
         """The pending writes, keyed by path and version, so that a new version starts without backoff."""

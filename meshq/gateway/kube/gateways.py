@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from meshq.gateway.config import Certificate, Listener
+from meshq.gateway.config import Certificate, FromKubernetes, Listener
+from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.objects import (
     ACCEPTED,
     CLASSES,
@@ -20,10 +21,12 @@ from meshq.gateway.kube.objects import (
     NewStatus,
     Object,
     Objects,
+    annotations_of,
     as_status,
     name_of,
     rejected,
     selects,
+    unknown_fields,
     unresolved,
 )
 
@@ -48,7 +51,9 @@ FEATURES = (
 """The supported Gateway API features, sorted as the API requires. `make conformance` tests each."""
 MOST_ADDRESSES = 16
 """The API refuses a status with more."""
-NO_PARAMETERS = "leave out infrastructure.parametersRef: this gateway has no parameters"
+NO_PARAMETERS = "leave out {}: this gateway has no parameters"
+
+OTHER_ADDRESSES = "the gateway has only the addresses of Service {}, so leave out `addresses`"
 
 
 class Front(NamedTuple):
@@ -101,6 +106,15 @@ class PortOwners:
             return rejected("HostnameConflict", f"{other} has this port and hostname: give another hostname")
         return None
 
+    def reserve(self, port: int, hostname: str, owner: str) -> None:
+        """Holds the port and hostname of an invalid listener, so that no other listener serves its requests."""
+        self._owners.setdefault((port, hostname), owner)
+
+    @property
+    def hosts(self) -> frozenset[tuple[int, str]]:
+        """Each port and hostname that is taken or reserved."""
+        return frozenset(self._owners)
+
 
 @dataclass(frozen=True, slots=True)
 class Section:
@@ -146,6 +160,8 @@ def our_gateways(objects: Objects) -> Sequence[Object]:
 def class_status(of: Object, objects: Objects, now: str) -> NewStatus:
     before = (of.get("status") or {}).get("conditions") or ()
     accepted = Condition("Accepted", True, "Accepted", "meshq gateway serves it")
+    if of["spec"].get("parametersRef"):
+        accepted = rejected("InvalidParameters", NO_PARAMETERS.format("parametersRef"))
     status = {"conditions": as_status([accepted], of, before, now), **_features(objects)}
     return NewStatus(Kind.GATEWAY_CLASS, of, status)
 
@@ -167,16 +183,52 @@ def _features(objects: Objects) -> Object:
 # --- listeners -------------------------------------------------------------------------------------------------------------
 
 
-def sections(gateway: Object, objects: Objects, front: Front, ports: PortOwners, keep: Keep) -> Sequence[Section]:
-    return [_section(gateway, each, objects, front, ports, keep) for each in gateway["spec"]["listeners"]]
+def review_gateway(gateway: Object, objects: Objects, settings: FromKubernetes) -> Condition:
+    """The `Accepted` condition for the settings that affect all listeners. Its message names the ignored ones."""
+    spec = gateway["spec"]
+    gateway_class = objects.get(Kind.GATEWAY_CLASS, "", spec["gatewayClassName"])
+    if has_parameters(gateway):
+        return rejected("InvalidParameters", NO_PARAMETERS.format("infrastructure.parametersRef"))
+    if gateway_class is not None and gateway_class["spec"].get("parametersRef"):
+        return rejected("InvalidParameters", NO_PARAMETERS.format("the parametersRef of the GatewayClass"))
+    review = review_annotations(annotations_of(gateway), settings.ignored_annotations)
+    infrastructure, tls = spec.get("infrastructure") or {}, spec.get("tls") or {}
+    known = "gatewayClassName listeners addresses infrastructure tls allowedListeners backendTLS defaultScope"
+    errors = [*review.errors, *unknown_fields(spec, known, "spec"), *unknown_fields(tls, "frontend backend", "tls")]
+    ignored = {
+        "allowedListeners": ((spec.get("allowedListeners") or {}).get("namespaces") or {}).get("from", "None")
+        != "None",
+        "defaultScope": spec.get("defaultScope", "None") != "None",
+        "backendTLS": spec.get("backendTLS"),
+        "tls.backend": tls.get("backend"),
+    }
+    warnings = review.warnings
+    if not settings.service_per_gateway:
+        # These annotations often ask for an internal load balancer, and the shared one may be public.
+        review = review_annotations(infrastructure.get("annotations") or {}, settings.ignored_annotations)
+        errors += [f"infrastructure needs servicePerGateway: {each}" for each in review.errors]
+        ignored |= {f"infrastructure.{key}": infrastructure.get(key) for key in ("annotations", "labels")}
+    warnings += [f"{name} is not supported and is ignored" for name, value in ignored.items() if value]
+    return rejected("Invalid", "; ".join(errors)) if errors else ACCEPTED._replace(message="; ".join(warnings))
 
 
-def _section(gateway: Object, given: Object, objects: Objects, front: Front, ports: PortOwners, keep: Keep) -> Section:
+def sections(
+    gateway: Object, review: Condition, objects: Objects, front: Front, ports: PortOwners, keep: Keep
+) -> Sequence[Section]:
+    """`review` comes from `review_gateway`."""
+    return [_section(gateway, each, review, objects, front, ports, keep) for each in gateway["spec"]["listeners"]]
+
+
+def _section(
+    gateway: Object, given: Object, review: Condition, objects: Objects, front: Front, ports: PortOwners, keep: Keep
+) -> Section:
     owner = "/".join((*name_of(gateway), given["name"]))
     hostname, secure = given.get("hostname") or "", given["protocol"] == "HTTPS"
-    accepted, conflict = _accepted(gateway, given, front), None
+    accepted, conflict = _accepted(gateway, given, front) if review.holds else rejected("Invalid", review.message), None
     if accepted.holds:
         conflict = _mixture(gateway, given) or ports.take(front.ports[given["port"]], hostname, secure, owner)
+    if given["protocol"] in ("HTTP", "HTTPS", "TLS") and given["port"] in front.ports:
+        ports.reserve(front.ports[given["port"]], hostname, owner)
     conflicted = Condition("Conflicted", False, "NoConflicts")
     if conflict is not None:
         accepted, conflicted = conflict, Condition("Conflicted", True, conflict.reason, conflict.message)
@@ -205,8 +257,6 @@ def listener(name: str, port: int, hostname: str, certificate: Certificate | Non
 
 def _accepted(gateway: Object, given: Object, front: Front) -> Condition:
     port, protocol = given["port"], given["protocol"]
-    if has_parameters(gateway):
-        return rejected("Invalid", NO_PARAMETERS)
     if protocol not in ("HTTP", "HTTPS"):
         return rejected("UnsupportedProtocol", f"{protocol} is not supported: give HTTP or HTTPS")
     if not front.exists:
@@ -221,7 +271,22 @@ def _accepted(gateway: Object, given: Object, front: Front) -> Condition:
         # Serving it anyway would let everybody in.
         message = "certificates of clients (tls.frontend) are not supported here"
         return rejected("UnsupportedValue", message)
-    return ACCEPTED
+    tls = given.get("tls") or {}
+    errors = unknown_fields(given, "name hostname port protocol tls allowedRoutes", "listener")
+    errors += unknown_fields(tls, "mode certificateRefs options", "tls")
+    errors += unknown_fields(tls.get("options") or {}, "", "tls.options")
+    if tls and (protocol, tls.get("mode") or "Terminate") != ("HTTPS", "Terminate"):
+        errors.append("tls needs the protocol HTTPS and the mode Terminate")
+    if _has_foreign_addresses(gateway, front):
+        # The requested address may be private, and the Service's public.
+        errors.append(OTHER_ADDRESSES.format(front.name))
+    return rejected("UnsupportedValue", "; ".join(errors)) if errors else ACCEPTED
+
+
+def _has_foreign_addresses(gateway: Object, front: Front) -> bool:
+    """An entry without a value accepts any address."""
+    requested = {each["value"] for each in gateway["spec"].get("addresses") or () if each.get("value")}
+    return not requested <= {value for _, value in front.addresses}
 
 
 def _mixture(gateway: Object, given: Object) -> Condition | None:
@@ -284,25 +349,19 @@ def certificate_of(objects: Objects, namespace: str, name: str, keep: Keep) -> t
 # --- the status ------------------------------------------------------------------------------------------------------------
 
 
-def gateway_status(of: Object, found: Sequence[Section], front: Front, now: str) -> NewStatus:
+def gateway_status(of: Object, review: Condition, found: Sequence[Section], front: Front, now: str) -> NewStatus:
     bad = [each.given["name"] for each in found if not each.works]
-    accepted = ACCEPTED
-    if bad:
-        message = f"listeners with a fault: {', '.join(bad)}"
+    accepted = review
+    if bad and review.holds:
+        message = "; ".join(filter(None, [f"listeners with a fault: {', '.join(bad)}", review.message]))
         accepted = Condition("Accepted", len(bad) < len(found), "ListenersNotValid", message)
-    if has_parameters(of):
-        accepted = rejected("InvalidParameters", NO_PARAMETERS)
     programmed = Condition("Programmed", True, "Programmed")
-    # An entry without a value accepts any address.
-    asked = {each["value"] for each in of["spec"].get("addresses") or () if each.get("value")}
-    others = asked - {value for _, value in front.addresses}
-    if not accepted.holds:
+    if front.addresses and _has_foreign_addresses(of, front):
+        programmed = Condition("Programmed", False, "AddressNotUsable", OTHER_ADDRESSES.format(front.name))
+    elif not accepted.holds:
         programmed = Condition("Programmed", False, "Invalid", accepted.message)
     elif not front.addresses:
         programmed = Condition("Programmed", False, "AddressNotAssigned", f"Service {front.name} has no address yet")
-    elif others:
-        message = f"the gateway has only the addresses of Service {front.name}, so leave out `addresses`"
-        programmed = Condition("Programmed", False, "AddressNotUsable", message)
     present = of.get("status") or {}
     before = {each["name"]: each.get("conditions") or () for each in present.get("listeners") or ()}
     listeners = [

@@ -7,13 +7,14 @@ directly, with an optional selector (`orders@2`), and needs no Kubernetes Servic
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from typing import Literal
 
 from pydantic import ValidationError
 
 from meshq.core.selectors import parse_address
-from meshq.gateway.config import HttpRoute, Rule
+from meshq.gateway.config import HttpRoute, RejectingRule, Rule
+from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.gateways import Section
 from meshq.gateway.kube.objects import (
     ACCEPTED,
@@ -26,16 +27,22 @@ from meshq.gateway.kube.objects import (
     NewStatus,
     Object,
     Objects,
+    annotations_of,
     as_status,
+    is_set,
     name_of,
     rejected,
+    unknown_fields,
     unresolved,
 )
+from meshq.gateway.matching import Conditions, Pattern, normal_path
 from meshq.settings.yaml_file import Document
 
 MESH = "meshq.io"
+REGEX = "RegularExpression"
 NOWHERE = "nowhere"
 """A placeholder for an unresolved backend while the rest of its rule is validated."""
+_REFERENCE = ("group", "kind", "namespace", "name", "port")
 _PART = re.compile(r"([0-9]+)(h|ms|m|s)")
 _MS = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 
@@ -45,11 +52,24 @@ Resolved = tuple[str | None, Condition | None]
 
 
 class Backends:
-    """`services`: the names that the mesh knows."""
+    """`services`: the names that the mesh knows. `ignored_annotations`: the operator's patterns for harmless keys."""
 
-    def __init__(self, objects: Objects, services: frozenset[str]) -> None:
+    def __init__(self, objects: Objects, services: frozenset[str], ignored_annotations: Sequence[str]) -> None:
         self._objects = objects
         self._services = services
+        self.ignored_annotations = ignored_annotations
+
+    def review(self, ref: Object, namespace: str) -> tuple[list[str], list[str]]:
+        """The errors and the warnings about the Kubernetes Service of a resolved reference."""
+        service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
+        if ref.get("group") or service is None:
+            return [], []
+        review = review_annotations(annotations_of(service), self.ignored_annotations, proxy_keys_only=True)
+        warnings = review.warnings
+        if len(service["spec"].get("ports") or ()) > 1:
+            warnings.append("the port is ignored, because requests go to the app port of the sidecar")
+        prefix = f"Service {ref['name']}: "
+        return [prefix + each for each in review.errors], [prefix + each for each in warnings]
 
     def resolve(self, ref: Object, namespace: str) -> Resolved:
         """`namespace` is the route's namespace."""
@@ -76,54 +96,92 @@ class Backends:
         return name, unresolved("BackendNotFound", message)
 
 
-class ReadRules(NamedTuple):
-    served: Sequence[Rule]
-    good: int
+@dataclass(slots=True)
+class ReadRules:
+    served: list[Rule] = field(default_factory=list)
+    """One for each given rule. An invalid rule becomes a RejectingRule."""
+    good: int = 0
     """The number of valid rules."""
-    bad: Sequence[str]
+    bad: list[str] = field(default_factory=list)
     """The faults of the invalid rules."""
-    faults: Sequence[Condition]
+    faults: list[Condition] = field(default_factory=list)
     """One condition for each unresolved reference."""
+    warnings: list[str] = field(default_factory=list)
+    """One message for each setting that is ignored."""
 
 
-def read_rules(given: Sequence[Object], namespace: str, backends: Backends) -> ReadRules:
-    """`given` are rules of an HTTPRoute."""
-    served, good, bad, faults = [], 0, [], list[Condition]()
-    for index, each in enumerate(given):
-        try:
-            served.append(_rule(each, namespace, backends, faults))
-            good += 1
-        except ValidationError as error:
-            found = Document({"rules": list(given)}).faults(error, Rule, ("rules", index))
-            bad += [f"{fault.place}: {fault.message}" for fault in found]
-            if any(part.get("filters") for part in (each, *(each.get("backendRefs") or ()))):
-                served += _closed(each)
-    return ReadRules(served, good, bad, faults)
-
-
-def _closed(given: Object) -> Iterator[Rule]:
-    """Rules that answer an invalid rule's requests with 500. Otherwise a more general rule could take these requests
-    and bypass an authentication filter.
-    """
-    for match in given.get("matches") or [{}]:
-        with suppress(ValidationError):
-            yield Rule.model_validate({"matches": [match], "backendRefs": []})
-
-
-def _rule(given: Object, namespace: str, backends: Backends, faults: list[Condition]) -> Rule:
-    """Raises ValidationError."""
+def read_rules(
+    given: Sequence[Object], namespace: str, backends: Backends, route_errors: Sequence[str] = ()
+) -> ReadRules:
+    """`given` are rules of an HTTPRoute. Any `route_errors` make all of them invalid."""
+    rules = ReadRules(bad=list(route_errors))
 
     def resolve(ref: Object) -> str | None:
         address, fault = backends.resolve(ref, namespace)
         if fault is not None:
-            faults.append(fault)
+            rules.faults.append(fault)
+        if address is not None:
+            service_errors, warnings = backends.review(ref, namespace)
+            errors.extend(service_errors)
+            rules.warnings += warnings
         return address
 
+    for index, each in enumerate(given):
+        rule, errors = None, list[str]()
+        try:
+            rule = _rule(each, resolve)
+        except ValidationError as error:
+            found = Document({"rules": list(given)}).faults(error, Rule, ("rules", index))
+            errors += [f"{fault.place}: {fault.message}" for fault in found]
+        except (AttributeError, KeyError, TypeError) as error:  # another Gateway API release may allow other forms
+            errors.append(f"rules[{index}] cannot be read: {error!r}")
+        rules.bad += errors
+        if rule is None or errors or route_errors:
+            rules.served.append(rejecting_rule(each.get("matches") or [{}]))
+        else:
+            rules.served.append(rule)
+            rules.good += 1
+    return rules
+
+
+def rejecting_rule(matches: Sequence[Object]) -> RejectingRule:
+    """A rule that rejects at least the requests that these HTTPRoute matches select, even if they are invalid."""
+    return RejectingRule(conditions=tuple(map(_covering_conditions, matches)))
+
+
+def _covering_conditions(match: Object) -> Conditions:
+    """Leaves out every condition that it cannot interpret, which can only select more requests."""
+    patterns: list[Pattern] = []
+
+    def exact_values(key: str, part: Literal["header", "query"]) -> Iterator[tuple[bytes, bytes]]:
+        for each in match.get(key) or ():
+            name = (each["name"].lower() if part == "header" else each["name"]).encode()
+            if each.get("type", "Exact") == "Exact":
+                yield name, each["value"].encode()
+            else:
+                patterns.append(Pattern(part, name, each["value"] if each["type"] == REGEX else ""))
+
+    headers, queries = tuple(exact_values("headers", "header")), tuple(exact_values("queryParams", "query"))
+    path = match.get("path") or {}
+    kind, value = path.get("type", "PathPrefix"), path.get("value", "/")
+    normal = normal_path(value.encode()) if kind in ("Exact", "PathPrefix") and value.startswith("/") else None
+    if normal is None:
+        # Patterns are matched against normalised paths, in which `%20`, `;` and `//` do not occur.
+        is_usable = kind == REGEX and not re.search("[%;]|//", value)
+        patterns.append(Pattern("path", b"", value if is_usable else ""))
+    exact = kind == "Exact"
+    prefix = (normal or b"") if exact else (normal or b"").rstrip(b"/")
+    return Conditions(prefix, exact, (match.get("method") or "").encode(), headers, queries, tuple(patterns))
+
+
+def _rule(given: Object, resolve: Callable[[Object], str | None]) -> Rule:
+    """Raises ValidationError."""
     refs = given.get("backendRefs") or ()
     addresses = [resolve(each) for each in refs]
-    made = {key: value for key, value in given.items() if value}
+    made = {key: value for key, value in given.items() if is_set(value)}
     made["backendRefs"] = [
-        {"name": address or NOWHERE, "weight": each.get("weight", 1), "filters": each.get("filters") or []}
+        {key: value for key, value in each.items() if key not in _REFERENCE and is_set(value)}
+        | {"name": address or NOWHERE}
         for address, each in zip(addresses, refs, strict=True)
     ]
     made["filters"] = list(_filters(given.get("filters") or (), resolve))
@@ -160,7 +218,10 @@ def translate(
     """Also adds the route to `attached` of each listener that accepts it. `gateways` holds only our own Gateways."""
     namespace, name = name_of(given)
     hostnames = tuple(given["spec"].get("hostnames") or ())
-    rules = read_rules(given["spec"].get("rules") or [{}], namespace, backends)
+    review = review_annotations(annotations_of(given), backends.ignored_annotations)
+    errors = [*review.errors, *unknown_fields(given["spec"], "parentRefs hostnames rules", "spec")]
+    rules = read_rules(given["spec"].get("rules") or [{}], namespace, backends, errors)
+    rules.warnings += review.warnings
     present = (given.get("status") or {}).get("parents") or ()
     parents = [each for each in present if each["controllerName"] != CONTROLLER]
     attached, listeners = list[Section](), list[str]()
@@ -181,7 +242,7 @@ def translate(
         conditions = as_status(_conditions(accepted, rules), given, before, now)
         parents.append({"parentRef": ref, "controllerName": CONTROLLER, "conditions": conditions})
     route = None
-    if listeners and rules.served:
+    if listeners:
         shown = f"{namespace}/{name}"
         route = HttpRoute(name=shown, hostnames=hostnames, listeners=tuple(listeners), rules=tuple(rules.served))
     for section in attached:  # last, because a route that cannot be read must not count
@@ -201,14 +262,15 @@ def _as_before(parents: Sequence[Object], present: Sequence[Object]) -> Sequence
 
 
 def _conditions(accepted: Condition, rules: ReadRules) -> Iterator[Condition]:
-    yield accepted
+    yield accepted._replace(message="; ".join(filter(None, dict.fromkeys([accepted.message, *rules.warnings]))))
     if rules.faults:
         message = "; ".join(dict.fromkeys(each.message for each in rules.faults))
         yield unresolved(rules.faults[0].reason, message)
     else:
         yield RESOLVED
     if accepted.holds and rules.bad:
-        yield Condition("PartiallyInvalid", True, "UnsupportedValue", f"Dropped Rule {'; '.join(rules.bad)}")
+        message = f"Dropped Rule {'; '.join(rules.bad)}. Requests that match a dropped rule get 500"
+        yield Condition("PartiallyInvalid", True, "UnsupportedValue", message)
 
 
 def _attach(

@@ -15,8 +15,8 @@ CLASS = "meshq"
 GATEWAY_API = "gateway.networking.k8s.io"
 CLASSES = f"gatewayclasses.{GATEWAY_API}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
-MAX_MESSAGE = 1000
-"""Characters of a message in a status."""
+MAX_MESSAGE = 32_768
+"""The API's limit for a message in a status, in characters."""
 
 
 class Kind(Enum):
@@ -28,6 +28,7 @@ class Kind(Enum):
     HTTP_ROUTE = f"/apis/{GATEWAY_API}/v1/httproutes"
     REFERENCE_GRANT = f"/apis/{GATEWAY_API}/v1beta1/referencegrants"
     INGRESS = "/apis/networking.k8s.io/v1/ingresses"
+    INGRESS_CLASS = "/apis/networking.k8s.io/v1/ingressclasses"
     SERVICE = "/api/v1/services"
     NAMESPACE = "/api/v1/namespaces"
     SECRET = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io/tls"
@@ -42,6 +43,21 @@ class Kind(Enum):
 def name_of(each: Object) -> Name:
     metadata = each["metadata"]
     return metadata.get("namespace", ""), metadata["name"]
+
+
+def annotations_of(each: Object) -> Mapping[str, str]:
+    return each["metadata"].get("annotations") or {}
+
+
+def unknown_fields(given: Object, known: str, prefix: str) -> list[str]:
+    """One error message for each field that is set but is not among the space-separated names in `known`."""
+    names = [name for name, value in given.items() if name not in known.split() and is_set(value)]
+    return [f"{prefix}.{name} is not supported and may restrict access: remove it" for name in names]
+
+
+def is_set(value: object) -> bool:
+    """An empty map counts as set, because it can enable a feature with its defaults."""
+    return value not in (None, "", [])
 
 
 def age(each: Object) -> tuple[str, Name]:

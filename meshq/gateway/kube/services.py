@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
 from meshq.gateway.kube.gateways import Front, front, has_parameters
-from meshq.gateway.kube.objects import CONTROLLER, Kind, Name, Object, Objects, name_of
+from meshq.gateway.kube.objects import CONTROLLER, Kind, Name, Object, Objects, annotations_of, name_of
 
 PORTS = range(10_000, 32_768)
 """The pod ports for Gateways, below the ephemeral range."""
@@ -38,8 +38,8 @@ class Services:
         self._pattern = objects.get(Kind.SERVICE, self._namespace, self._prefix)
         self._closed = closed
         beside = (each for each in objects.all(Kind.SERVICE) if name_of(each)[0] == self._namespace)
-        self._present = [each for each in beside if OWNER in _annotations(each)]
-        self._names = {_annotations(each)[OWNER]: name_of(each)[1] for each in self._present}
+        self._present = [each for each in beside if OWNER in annotations_of(each)]
+        self._names = {annotations_of(each)[OWNER]: name_of(each)[1] for each in self._present}
         """Gateway -> the name of its Service, which keeps its name and address even if the operator's is renamed."""
         self._taken = set(front(pattern, self._pattern, {}).ports.values())
         """The pod ports assigned so far."""
@@ -58,7 +58,7 @@ class Services:
             return front(self._name, present, self._closed)
         present = present or {"metadata": {}, "spec": {}}
         made = self._made(gateway, name, self._lead(ports, _targets(present)), self._pattern["spec"])
-        if _annotations(present).get(DIGEST) != _annotations(made)[DIGEST]:
+        if annotations_of(present).get(DIGEST) != annotations_of(made)[DIGEST]:
             self.changed.append(made)
         shown = {**present, "spec": {**present["spec"], **made["spec"]}}
         return front(f"{self._namespace}/{name}", shown, self._closed)
@@ -104,16 +104,12 @@ class Services:
         return [name_of(each) for each in self._present if not self._is_needed(each)]
 
     def _is_needed(self, service: Object) -> bool:
-        namespace, _, name = _annotations(service)[OWNER].partition("/")
+        namespace, _, name = annotations_of(service)[OWNER].partition("/")
         gateway = self._objects.get(Kind.GATEWAY, namespace, name)
         if gateway is None:
             return False
         found = self._objects.get(Kind.GATEWAY_CLASS, "", gateway["spec"]["gatewayClassName"])
         return found is None or found["spec"]["controllerName"] == CONTROLLER
-
-
-def _annotations(service: Object) -> Mapping[str, str]:
-    return service["metadata"].get("annotations") or {}
 
 
 def _targets(service: Object) -> Mapping[int, int]:

@@ -9,7 +9,7 @@ from meshq.gateway.config import FromKubernetes, HttpRoute, Listener
 from meshq.gateway.kube import gateways, httproutes, ingresses
 from meshq.gateway.kube.gateways import Front, Keep, PortOwners, Section, front
 from meshq.gateway.kube.httproutes import Backends
-from meshq.gateway.kube.objects import Kind, Name, NewStatus, Object, Objects, Warned, age, name_of
+from meshq.gateway.kube.objects import Condition, Kind, Name, NewStatus, Object, Objects, Warned, age, name_of
 from meshq.gateway.kube.services import Services
 
 logger = logging.getLogger(__name__)
@@ -25,6 +25,8 @@ class Translated(NamedTuple):
     """Services to create or update."""
     needless: Sequence[Name] = ()
     """Services to be deleted."""
+    reserved_hosts: frozenset[tuple[int, str]] = frozenset()
+    """The port and hostname of each listener, including the invalid ones."""
 
 
 def translate(
@@ -42,7 +44,8 @@ def translate(
     common = front(service, objects.get(Kind.SERVICE, *service.split("/")), closed)
     own = Services(objects, service, closed) if settings.service_per_gateway else None
     fronts: dict[Name, Front] = {}
-    backends = Backends(objects, services)
+    reviews: dict[Name, Condition] = {}
+    backends = Backends(objects, services, settings.ignored_annotations)
     sections: dict[Name, Sequence[Section]] = {}
     shared = ingresses.Ingresses(objects, common, ports, keep, backends)
     # Oldest first, so that a newer object cannot take over a port and hostname.
@@ -51,7 +54,8 @@ def translate(
             if "gatewayClassName" in each["spec"]:
                 name = name_of(each)
                 fronts[name] = common if own is None else own.front(each)
-                sections[name] = gateways.sections(each, objects, fronts[name], ports, keep)
+                reviews[name] = gateways.review_gateway(each, objects, settings)
+                sections[name] = gateways.sections(each, reviews[name], objects, fronts[name], ports, keep)
             else:
                 shared.add(each)
     routes: list[tuple[HttpRoute | None, NewStatus]] = []
@@ -66,17 +70,18 @@ def translate(
     for each in gateways.our_gateways(objects):
         name = name_of(each)
         if name in sections:
-            statuses.append(gateways.gateway_status(each, sections[name], fronts[name], now))
+            statuses.append(gateways.gateway_status(each, reviews[name], sections[name], fronts[name], now))
     statuses += [*(status for _, status in routes), *shared.statuses]
 
     served = (section.served for each in sections.values() for section in each)
     return Translated(
         [*(each for each in served if each is not None), *shared.listeners.values()],
-        [*(route for route, _ in routes if route is not None), *shared.routes],
+        [*(route for route, _ in routes if route is not None), *shared.routes, *shared.default_routes],
         [each for each in statuses if each.is_new],
         shared.warned,
         () if own is None else own.changed,
         () if own is None else own.needless,
+        ports.hosts,
     )
 
 

@@ -25,6 +25,7 @@ from meshq.gateway.rates import ClientRate, SharedRates
 from meshq.gateway.rules import prepare
 from meshq.ports import StoreAway
 from tests.support.fakes.doubles import until
+from tests.support.gateway import RunningGateway, run
 
 
 class Time:
@@ -48,6 +49,27 @@ def test_only_named_networks_come_in() -> None:
     refusal = near.admit([], "11.0.0.1")
     assert isinstance(refusal, HttpResponse)
     assert b"access.networks of shop does not name 11.0.0.1" in refusal.body
+
+
+def test_other_spellings_of_a_restricted_path_do_not_reach_a_broader_rule(tmp_path: Path) -> None:
+    text = """
+listeners: [{port: PORT}]
+routes:
+  - rules:
+      - {backendRefs: [orders]}
+      - {matches: [{path: /admin}], access: {networks: [192.0.2.0/24]}, backendRefs: [orders]}
+      - {matches: [{path: /admin/Login}], backendRefs: [orders]}
+      - {matches: [{path: {type: Exact, value: /Metrics}}], backendRefs: []}
+"""
+    expected = {"/admin": 403, "/Metrics": 500, "/Orders/": 200, "/Administrator": 200, "/admin/Login": 200}
+    expected |= dict.fromkeys(("/ADMIN/users", "/%41dmin", "/admin#x", "/;%2fx/admin", "/metrics", "/Metrics/"), 400)
+
+    async def scenario() -> None:
+        async with RunningGateway(tmp_path, text) as gateway:
+            await gateway.service("orders")
+            assert {path: (await gateway.ask(f"GET {path}")).status for path in expected} == expected
+
+    run(scenario())
 
 
 def test_a_client_shows_its_key_in_one_of_three_ways_and_the_app_gets_its_name(tmp_path: Path) -> None:

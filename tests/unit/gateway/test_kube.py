@@ -17,10 +17,13 @@ import yaml
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.gateway import config
+from meshq.gateway.access import AccessGuards
 from meshq.gateway.config import Certificate, FromKubernetes, HttpRoute, Listener, Sources
 from meshq.gateway.kube.follow import Follower, ReplicaState
 from meshq.gateway.kube.objects import Kind, Objects, name_of, selects
 from meshq.gateway.kube.translate import Translated, translate
+from meshq.gateway.matching import Asked
+from meshq.gateway.rules import prepare
 from tests.support.http_tools import PATIENCE, within
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
@@ -105,6 +108,25 @@ def parent(found: Translated) -> Any:
 
 def backends(found: HttpRoute) -> list[str]:
     return [str(each.name) for rule in found.rules for each in rule.backend_refs or ()]
+
+
+def outcome(found: Translated, target: str, host: str = "shop.example", port: int = 8080, **headers: str) -> str | int:
+    """The service that gets a GET request, or the status with which the gateway responds."""
+    file = config.GatewayFile().model_copy(update={"listeners": found.listeners, "routes": found.routes})
+    table = prepare(Sources(Path("gateway.yaml"), file, found.reserved_hosts), AccessGuards(float)).table
+    path, _, query = target.encode().partition(b"?")
+    matched = table.find(port, host, Asked(b"GET", path, query, [(k.encode(), v.encode()) for k, v in headers.items()]))
+    if matched is None:
+        return 404
+    if matched.rule.redirect is not None:
+        return matched.rule.redirect.status_code
+    backend = matched.rule.choose(float)
+    return 500 if backend is None else str(backend.address)
+
+
+def reports(found: Translated) -> str:
+    """All events and statuses."""
+    return json.dumps([[each.message for each in found.warned], [each.status for each in found.statuses]])
 
 
 # --- Gateway ---------------------------------------------------------------------------------------------------------------
@@ -365,7 +387,8 @@ def test_a_route_says_why_no_listener_takes_it() -> None:
     for gateway, spec, reason in cases:
         found = made(gateway, route(spec))
         assert said(parent(found)["conditions"])["Accepted"][1] == reason, (gateway, spec)
-        assert len(found.routes) == status(found, "GATEWAY")["listeners"][0]["attachedRoutes"] == (reason == "Accepted")
+        assert status(found, "GATEWAY")["listeners"][0]["attachedRoutes"] == (reason == "Accepted")
+        assert len(found.routes) == (reason in ("Accepted", "UnsupportedValue"))
     nowhere = made(GATEWAY, route(rules).replace("name: edge", "name: edge, sectionName: https"))
     assert said(parent(nowhere)["conditions"])["Accepted"][1] == "NoMatchingParent"
 
@@ -374,7 +397,7 @@ def test_a_rule_with_a_fault_is_dropped_and_the_others_stay() -> None:
     good = "{matches: [{path: {value: /a}}], backendRefs: [{name: orders}]}"
     bad = "{matches: [{path: {type: RegularExpression, value: /b}}], backendRefs: [{name: orders}]}"
     found = made(GATEWAY, route(f"rules: [{good}, {bad}]"))
-    assert len(found.routes[0].rules) == 1
+    assert (outcome(found, "/a"), outcome(found, "/b")) == ("orders", 500)
     (partly,) = (each for each in parent(found)["conditions"] if each["type"] == "PartiallyInvalid")
     assert partly["message"].startswith(
         "Dropped Rule rules[1].matches[0].path.type: RegularExpression is not supported"
@@ -387,8 +410,7 @@ def test_a_filter_that_is_not_supported_closes_its_rule() -> None:
     unknown = "{type: ExtensionRef, extensionRef: {group: a, kind: B, name: c}}"
     checked = f"{{matches: [{{path: {{value: /admin}}}}], filters: [{unknown}], backendRefs: [{{name: orders}}]}}"
     found = made(GATEWAY, route(f"rules: [{general}, {checked}]"))
-    closed = found.routes[0].rules[1]
-    assert (closed.matches[0].path.value, closed.backend_refs) == ("/admin", ())
+    assert (outcome(found, "/admin/users"), outcome(found, "/administrator")) == (500, "orders")
     (partly,) = (each for each in parent(found)["conditions"] if each["type"] == "PartiallyInvalid")
     assert partly["message"].startswith("Dropped Rule rules[1].filters[0].extensionRef: no such key")
 
@@ -459,16 +481,8 @@ def test_an_ingress_becomes_listeners_and_routes_of_its_hosts() -> None:
         (8443, "shop.example", True),
         (8080, "b.test", False),
     }
-    paths = {
-        each.hostnames: [(rule.matches[0].path.type, rule.matches[0].path.value) for rule in each.rules]
-        for each in found.routes
-    }
-    assert paths == {
-        (): [("PathPrefix", "/")],
-        ("shop.example",): [("Exact", "/orders"), ("PathPrefix", "/")],
-        ("b.test",): [("PathPrefix", "/v2"), ("PathPrefix", "/")],
-    }
-    assert [backends(each) for each in found.routes] == [["outside"], ["orders", "outside"], ["orders@2", "outside"]]
+    requests = [("/orders", "shop.example"), ("/orders/7", "shop.example"), ("/v2/a", "b.test"), ("/v2", "other.test")]
+    assert [outcome(found, *each) for each in requests] == ["orders", "outside", "orders@2", "outside"]
     assert status(found, "INGRESS") == {"loadBalancer": {"ingress": [{"ip": "203.0.113.7"}]}}
     assert [each.message.partition(":")[0] for each in found.warned] == [
         "outside is outside the mesh, which never had an instance of it",
@@ -487,7 +501,7 @@ def test_a_gateway_keeps_its_hosts_from_ingresses() -> None:
     assert "port 80: infra/edge/http has this port and hostname: give another hostname" in [
         each.message for each in found.warned
     ]
-    assert {each.hostnames for each in found.routes} == {("shop.example",), ("b.test",)}
+    assert [outcome(found, "/v2", host) for host in ("b.test", "other.test")] == ["orders@2", 404]
 
 
 def test_a_new_gateway_takes_no_port_from_an_old_ingress() -> None:
@@ -507,6 +521,200 @@ def test_selectors() -> None:
         ("{key: team, operator: DoesNotExist}", False),
     ):
         assert selects({"matchExpressions": [yaml.safe_load(expression)]}, labels) is fits
+
+
+# --- unsupported configuration ---------------------------------------------------------------------------------------
+
+NGINX = "nginx.ingress.kubernetes.io/"
+LOGIN = {NGINX + "auth-url": "http://login.auth/check"}
+TLS = [{"secretName": "good"}]
+TO_ORDERS = "backendRefs: [{name: orders}]"
+
+
+def ingress(
+    name: str,
+    path: str = "/",
+    annotations: Mapping[str, str] | None = None,
+    *,
+    kind: str = "Prefix",
+    host: str = "shop.example",
+    **spec: Any,
+) -> str:
+    paths = [{"path": path, "pathType": kind, "backend": {"service": {"name": "orders"}}}]
+    spec = {"ingressClassName": "meshq", "rules": [{"host": host, "http": {"paths": paths}}], **spec}
+    metadata = {"namespace": "shop", "name": name, "annotations": annotations}
+    return json.dumps({"INGRESS": [{"metadata": metadata, "spec": spec}]})
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        NGINX + "whitelist-source-range=192.0.2.0/24",
+        NGINX + "rewrite-target=/public",
+        "traefik.ingress.kubernetes.io/router.entrypoints=internal",
+        "alb.ingress.kubernetes.io/scheme=internal",
+        "konghq.com/plugins=login",
+        "unknown.example/guard=on",
+    ],
+)
+def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annotation: str) -> None:
+    key, value = annotation.split("=")
+    found = made(ingress("site"), ingress("staff", "/admin", {key: value}), ingress("login", "/admin/login"))
+    assert [outcome(found, path) for path in ("/", "/admin/users", "/admin/login")] == ["orders", 500, "orders"]
+    assert [(name_of(each.of)[1], key in each.message) for each in found.warned] == [("staff", True)]
+
+
+def test_harmless_annotations_are_served_and_only_proxy_settings_are_reported() -> None:
+    metadata = ("meta.helm.sh/release-name", "checksum/config", "example.com/owner", "note", "corp.example/x")
+    tuning = {NGINX + "proxy-read-timeout": "60", NGINX + "whitelist-source-range": "0.0.0.0/0,::/0"}
+    settings = SHARED.model_copy(update={"ignored_annotations": ("corp.example/*",)})
+    found = made(ingress("site", "/", dict.fromkeys(metadata, "x") | tuning), settings=settings)
+    assert outcome(found, "/") == "orders"
+    assert [each.message.split()[1] for each in found.warned] == list(tuning)
+
+
+def test_https_only_annotation_never_serves_plain_http() -> None:
+    annotations = {NGINX + "force-ssl-redirect": "true"}
+    found = made(ingress("site", "/", annotations, tls=TLS))
+    assert (outcome(found, "/"), outcome(found, "/", port=8443), found.warned) == (308, "orders", [])
+    without_tls = made(ingress("site", "/", annotations))
+    assert (outcome(without_tls, "/"), "force-ssl-redirect" in reports(without_tls)) == (500, True)
+
+
+def test_client_certificate_annotation_rejects_every_ingress_of_the_host() -> None:
+    partners = ingress("partners", "/partners", {NGINX + "auth-tls-verify-client": "on"})
+    found = made(partners, ingress("api", "/api"), ingress("other", host="b.test"))
+    assert (outcome(found, "/api"), outcome(found, "/", "b.test")) == (500, "orders")
+    assert {name_of(each.of)[1] for each in found.warned} == {"api", "partners"}
+
+
+@pytest.mark.parametrize("host", ["shop.example", "*.example", ""])
+def test_rejected_ingress_path_is_not_served_by_the_https_listener_of_another_ingress(host: str) -> None:
+    found = made(ingress("site", host=host, tls=TLS), ingress("staff", "/admin", LOGIN))
+    assert (outcome(found, "/", port=8443), outcome(found, "/admin", port=8443)) == ("orders", 500)
+
+
+def test_default_backend_does_not_take_the_requests_of_another_ingress() -> None:
+    older = ingress("a", "/public", defaultBackend={"service": {"name": "orders"}})
+    assert outcome(made(older, ingress("b", "/", LOGIN)), "/admin") == 500
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "annotations", "target"),
+    [
+        ("/api/v[0-9]+/admin(/|$)(.*)", "ImplementationSpecific", {}, "/api/v1/admin"),
+        ("/api/*/admin", "ImplementationSpecific", {}, "/api/v1/admin"),
+        ("/api/v1/admin/*", "Prefix", {}, "/api/v1/admin/users"),
+        ("/api/(v1|v2)/admin", "Prefix", {NGINX + "use-regex": "true"}, "/api/v1/admin"),
+        ("/api/v1/admin", "ImplementationSpecific", LOGIN, "/api/v1/admin.php"),
+    ],
+)
+def test_ingress_path_pattern_is_rejected_and_reported(path: str, kind: str, annotations: Any, target: str) -> None:
+    found = made(ingress("api", "/api/v1"), ingress("staff", path, annotations, kind=kind))
+    assert (outcome(found, target), outcome(found, "/api/v1/items")) == (500, "orders")
+    assert {name_of(each.of)[1] for each in found.warned} == {"staff"}
+
+
+@pytest.mark.parametrize("entry", [{"secretName": "absent"}, {"hosts": ["shop.example"]}])
+def test_ingress_host_without_certificate_is_not_served_by_a_wildcard(entry: Any) -> None:
+    found = made(ingress("all", host="*.example", tls=TLS), ingress("site", tls=[entry]))
+    assert (outcome(found, "/"), outcome(found, "/", port=8443), len(found.warned)) == ("orders", 404, 1)
+
+
+def test_ingress_tls_host_without_rule_is_reported() -> None:
+    assert "tls host b.test" in reports(made(ingress("site", tls=[{"hosts": ["b.test"], "secretName": "good"}])))
+
+
+def test_ingress_class_is_selected_by_controller_or_annotation_and_its_parameters_reject() -> None:
+    legacy = made(ingress("site", "/", {"kubernetes.io/ingress.class": "meshq"}, ingressClassName=None))
+    assert (outcome(legacy, "/"), legacy.warned) == ("orders", [])
+    inner = "INGRESS_CLASS: [{metadata: {name: inner}, spec: {controller: meshq.io/gateway, parameters: {name: a}}}]"
+    found = made(inner, ingress("site", ingressClassName="inner"))
+    assert (outcome(found, "/"), "IngressClass inner" in reports(found)) == (500, True)
+
+
+@pytest.mark.parametrize(("key", "expected"), [("konghq.com/plugins", 500), ("unknown.example/x", "orders")])
+def test_only_ingress_controller_annotations_on_a_service_reject(key: str, expected: object) -> None:
+    service = f"SERVICE: [{{metadata: {{namespace: shop, name: orders, annotations: {{{key}: a}}}}, spec: {{}}}}]"
+    for found in (made(service, ingress("site")), made(service, GATEWAY, route(f"rules: [{{{TO_ORDERS}}}]"))):
+        assert (outcome(found, "/"), key in reports(found)) == (expected, expected == 500)
+
+
+@pytest.mark.parametrize(
+    ("match", "target", "others"),
+    [
+        ("path: {type: RegularExpression, value: '/api/v[0-9]+/admin/.*'}", "/api/v1/ADMIN/users", "orders"),
+        ("path: {type: RegularExpression, value: '/api/(?!public).*'}", "/api/v1/admin", 500),
+        ("path: {type: RegularExpression, value: '/api/v1/a%20b'}", "/api/v1/a b", 500),
+        ("path: {type: Glob, value: '/**/admin'}", "/api/v1/admin", 500),
+        ("path: {value: /api}, queryParams: [{type: RegularExpression, name: q, value: a}]", "/api?q=a", "orders"),
+        ("path: {value: /api/v1}, headers: [{type: RegularExpression, name: Role, value: a+}]", "/api/v1", "orders"),
+        ("path: {value: /api/v1/admin}, cookies: [{name: a}]", "/api/v1/admin", "orders"),
+    ],
+)  # fmt: skip
+def test_unsupported_match_rejects_its_requests_despite_a_longer_prefix(
+    match: str, target: str, others: object
+) -> None:
+    rules = f"[{{matches: [{{path: {{value: /api/v1}}}}], {TO_ORDERS}}}, {{matches: [{{{match}}}], {TO_ORDERS}}}]"
+    found = made(GATEWAY, route(f"rules: {rules}"))
+    assert (outcome(found, target, role="a"), outcome(found, "/api/v1/items?q=b", role="b")) == (500, others)
+    assert said(parent(found)["conditions"])["PartiallyInvalid"] == ("True", "UnsupportedValue")
+
+
+def test_rejecting_pattern_does_not_backtrack() -> None:
+    found = made(GATEWAY, route("rules: [{matches: [{path: {type: RegularExpression, value: '/(a+)+$'}}]}]"))
+    assert outcome(found, f"/{'a' * 5000}!") == 404
+
+
+@pytest.mark.parametrize(
+    ("rule", "spec", "annotations", "name"),
+    [
+        (f"{TO_ORDERS}, auth: {{}}", "", "", "rules[0].auth"),
+        ("backendRefs: [{name: orders, auth: {}}]", "", "", "backendRefs[0].auth"),
+        ("backendRefs: [{}]", "", "", "rules[0] cannot be read"),
+        (TO_ORDERS, "auth: {}", "", "spec.auth"),
+        (TO_ORDERS, "", "konghq.com/plugins: login", "konghq.com/plugins"),
+    ],
+)
+def test_unknown_route_setting_does_not_fall_through_to_another_route(
+    rule: str, spec: str, annotations: str, name: str
+) -> None:
+    staff = route(f"rules: [{{matches: [{{path: {{value: /admin}}}}], {rule}}}]\n      {spec}", "staff")
+    staff = staff.replace("generation: 2", f"annotations: {{{annotations}}}")
+    found = made(GATEWAY, route(f"rules: [{{{TO_ORDERS}}}]"), staff)
+    assert (outcome(found, "/"), outcome(found, "/admin"), name in reports(found)) == ("orders", 500, True)
+
+
+@pytest.mark.parametrize(
+    ("listener", "name"),
+    [
+        ("protocol: HTTPS, tls: {certificateRefs: [{name: absent}]}", "no Secret absent"),
+        ("protocol: HTTPS, tls: {certificateRefs: [{name: good}], options: {a.example/mtls: x}}", "a.example/mtls"),
+        ("protocol: HTTPS, tls: {certificateRefs: [{name: good}], frontendValidation: {}}", "frontendValidation"),
+        ("protocol: TLS, tls: {mode: Passthrough}", "TLS is not supported"),
+    ],
+)
+def test_invalid_listener_keeps_its_host_from_other_listeners(listener: str, name: str) -> None:
+    gateway = f"{GATEWAY}        - {{name: staff, port: 443, hostname: shop.example, {listener}}}\n"
+    found = made(gateway, ingress("all", host="*.example", tls=TLS), ingress("newer", tls=TLS))
+    assert [outcome(found, "/", host, 8443) for host in ("shop.example", "a.example")] == [404, "orders"]
+    assert name in reports(found)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected", "name"),
+    [
+        ("generation: 3", "annotations: {konghq.com/plugins: a}", 404, "konghq.com/plugins"),
+        ("meshq.io/gateway}", "meshq.io/gateway, parametersRef: {name: a}}", 404, "parametersRef"),
+        ("  listeners:", "  auth: {}\n      listeners:", 404, "spec.auth"),
+        ("  listeners:", "  addresses: [{value: 10.0.0.1}]\n      listeners:", 404, "addresses of Service"),
+        ("  listeners:", "  infrastructure: {annotations: {a.io/internal: x}}\n      listeners:", 404, "a.io/internal"),
+        ("  listeners:", "  allowedListeners: {namespaces: {from: All}}\n      listeners:", "orders", "allowedL"),
+    ],
+)  # fmt: skip
+def test_unsupported_gateway_setting_is_reported(old: str, new: str, expected: object, name: str) -> None:
+    found = made(BASE.replace(old, new), GATEWAY.replace(old, new), route(f"rules: [{{{TO_ORDERS}}}]"))
+    assert (outcome(found, "/"), name in reports(found)) == (expected, True)
 
 
 # --- the statuses ----------------------------------------------------------------------------------------------------------
@@ -587,6 +795,29 @@ def test_a_refused_status_keeps_nobody_busy_nor_others_from_theirs(caplog: pytes
 
     clock = ManualClock()
     run(clock, scene())
+
+
+def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
+    messages: list[str] = []
+
+    class RecordingApi(Secured):
+        async def warn(self, ingress: Any, message: str) -> None:
+            messages.append(message)
+
+    async def use(sources: Sources) -> None:
+        """Accepts every configuration."""
+
+    async def scenario() -> None:
+        file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
+        follower = Follower(RecordingApi(), clock, file, use, lambda cert, key: True)
+        await follower.read()
+        follower.start(lambda: ReplicaState(frozenset(), {}, writes=True))
+        await pass_time(700)
+        await follower.close()
+
+    clock = ManualClock()
+    run(clock, scenario())
+    assert len(messages) == 2 * len(set(messages)) > 0
 
 
 class Growing(Quiet):

@@ -76,6 +76,13 @@ def test_faults_say_where_they_are_and_what_to_do() -> None:
         ("{backendRefs: [a], timeouts: {request: 2}}", "'2' is not a duration"),
         ("{backendRefs: [a], mode: later}", "give 'wait' or 'async'"),
         ("{backendRefs: [a], filters: [{requestRedirect: {}}]}", "leave out backendRefs"),
+        ("{backendRefs: [a], access: {networks: []}}", "access.networks: is empty"),
+        ("{backendRefs: [a], access: {clients: }}", "access.clients: is empty"),
+        ("{backendRefs: [{name: a, filters: [{requestHeaderModifier: {}}, {requestHeaderModifier: {}}]}]}", "twice"),
+        (
+            "{backendRefs: [a], filters: [{requestMirror: {backendRef: b, percent: 1, fraction: {numerator: 1}}}]}",
+            "either",
+        ),
         ("{backendRefs: [a], filters: [{}]}", "give one filter in each item"),
         ("{backendRefs: [a], filters: [{cors: {allowOrigins: ['https://*a.example']}}]}", "or https://*.shop.example"),
         ("{backendRefs: [a], filters: [{urlRewrite: {path: {}}}]}", "give either replaceFullPath or"),

@@ -16,7 +16,7 @@ metadata:
 data:
   gateway.yaml: |2
     {{- if .Values.gateway.kubernetes }}
-    kubernetes: {service: {{ .Release.Namespace }}/meshq-gateway, servicePerGateway: {{ .Values.gateway.servicePerGateway }}}
+    kubernetes: {service: {{ .Release.Namespace }}/meshq-gateway, servicePerGateway: {{ .Values.gateway.servicePerGateway }}, ignoredAnnotations: {{ toJson .Values.gateway.ignoredAnnotations }}}
     {{- end }}
 {{ indent 4 .Values.gateway.config }}
 ---
@@ -164,7 +164,7 @@ metadata:
   labels: {app.kubernetes.io/name: meshq-gateway, app.kubernetes.io/part-of: meshq}
 rules:
   - apiGroups: ["", networking.k8s.io, gateway.networking.k8s.io]
-    resources: [services, secrets, namespaces, ingresses, gatewayclasses, gateways, httproutes, referencegrants]
+    resources: [services, secrets, namespaces, ingresses, ingressclasses, gatewayclasses, gateways, httproutes, referencegrants]
     verbs: [list, watch]
   - apiGroups: [networking.k8s.io, gateway.networking.k8s.io]
     resources: [ingresses/status, gatewayclasses/status, gateways/status, httproutes/status]
