@@ -42,6 +42,9 @@ class Publication(NamedTuple):
     deadline_ms: int | None = None
     """The deadline in mesh time, for a durable message to a client without meshq. Such a client checks no deadline, so
     the time left at sending becomes the `expiration_ms`."""
+    encoded_properties: bytes | None = None
+    """For a native message that is republished: its properties as on the wire, sent in place of all others. `plain` is
+    then empty."""
 
 
 class Published(Enum):
@@ -92,6 +95,10 @@ class Delivery(Protocol):
     @property
     def live(self) -> bool:
         """Whether the delivery can still be settled, because its connection is still open."""
+
+    @property
+    def encoded_properties(self) -> bytes:
+        """The properties as on the wire (core/amqp_properties.py)."""
 
     def properties(self) -> dict[str, Any]:
         """Every property and header, decoded, for messages that meshq did not make. Raises DecodeError."""

@@ -1,4 +1,4 @@
-"""`meshq dead`: list, show, replay and drop dead letters.
+"""`meshq dead`: list, show, replay, return and drop dead letters.
 
 The functions that format dead letters do no I/O. They remove control characters from foreign text, because a terminal
 would obey them.
@@ -166,6 +166,31 @@ def replay(
     _change("replay", topic, said, dry_run, everything, output, control)
 
 
+@app.command("return")
+def return_letters(
+    topic: Topic,
+    ids: Ids = None,
+    reason: Reason = None,
+    since: Since = None,
+    limit: Limit = None,
+    queue: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Use this external queue instead of the one they came from.")
+    ] = None,
+    dry_run: DryRun = False,
+    everything: All = False,
+    output: AsFormat = Format.TABLE,
+    control: ControlUrl = None,
+) -> None:
+    """Return native AMQP messages to the external queue that they came from.
+
+    The body and the properties are unchanged, except that user_id is removed. Each dead letter is deleted once the
+    broker has confirmed its message. Pause the sidecars first if another consumer should get the messages. Exits with 1
+    if a letter could not be returned.
+    """
+    options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "queue": queue}
+    _change("return", topic, options, dry_run, everything, output, control)
+
+
 @app.command()
 def drop(
     topic: Topic,
@@ -252,7 +277,9 @@ def _tell(changed: dict[str, Any], what: str) -> None:
     letters = [each for each in changed["letters"] if changed["dryRun"] or each["outcome"] == "kept" or each["detail"]]
     if letters:
         write(letters, outcomes_table, Format.TABLE)
-    done = "dropped" if what == "drop" else "replayed"
+    done = {"drop": "dropped", "replay": "replayed", "return": "returned"}[what]
+    if queues := sorted({clean(each["queue"]) for each in changed["letters"] if each["outcome"] == "returned"}):
+        done += f" to {', '.join(queues)}"
     more = f", {changed['more']:,} more left" if changed["more"] else ""
     kept = f", {changed['kept']:,} kept" if changed["kept"] else ""
     would = "would be " if changed["dryRun"] else ""
@@ -333,6 +360,7 @@ def _facts(body: dict[str, Any], now: datetime) -> list[tuple[str, str | None]]:
         ("attempts", None if body["attempts"] is None else str(body["attempts"])),
         ("given up by", body["servedBy"]),
         ("queue", body["queue"]),
+        ("external queue", known("externalQueue")),
         ("event" if known("event") else "request", known("event") or request or body["path"]),
         ("sender", body["sender"] or (f"{known('claimedCaller')} (claimed)" if known("claimedCaller") else None)),
         ("accepted", known("acceptedAt")),

@@ -20,6 +20,7 @@ EXAMPLES = {
     "dead list": ("dead list", "dead list orders.v2 --reason attempts --since 2h"),
     "dead show": ("dead show orders.v2 383e312cd222",),
     "dead replay": ("dead replay orders.v2 --since 2h --dry-run", "dead replay orders.v2 383e312cd222 --to orders@3"),
+    "dead return": ("dead return thumbnails.v1 --reason undecodable --dry-run",),
     "dead drop": ("dead drop orders.v2 --reason rejected --dry-run",),
     "route show": ("route show orders",),
     "route set": ("route set orders --current 2", "route set orders --weight 1=90 --weight 2=10"),

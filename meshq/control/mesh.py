@@ -94,11 +94,12 @@ class ControlledMesh:
             self._publishing = Publishing(sender, handover)
 
             def replay(publication: Publication, told: Told) -> None:
-                journal.fact(publication.message_id, clock.monotonic(), "replayed", "", "")
-                if sender.spans is not None:
-                    for record in decode(publication.body):
-                        if isinstance(record, Request):
-                            sender.spans.happened(record.headers, "replay", "", record.id)
+                if publication.plain is None:  # a returned native message leaves the mesh, and is no record
+                    journal.fact(publication.message_id, clock.monotonic(), "replayed", "", "")
+                    if sender.spans is not None:
+                        for record in decode(publication.body):
+                            if isinstance(record, Request):
+                                sender.spans.happened(record.headers, "replay", "", record.id)
                 handover.publish(publication, told)
 
             self._dead = DeadLetters(broker, clock, replay, self.pictures.now, self._listed)

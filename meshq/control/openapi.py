@@ -215,7 +215,7 @@ _SCHEMAS: dict[str, Schema] = {
         letters=_list(
             _object(
                 _LETTER,
-                outcome={"type": "string", "enum": ["replayed", "dropped", "kept"]},
+                outcome={"type": "string", "enum": ["replayed", "returned", "dropped", "kept"]},
                 queue=_or_null(TEXT),
                 detail=TEXT,
             )
@@ -425,6 +425,12 @@ _OPERATIONS: dict[str, dict[str, Any]] = {
         "Replay dead letters",
         _ref("Changed"),
         body={**_request({**_CHOICE, "to": ADDRESS, "force": YES_NO}), **_CHOSEN},
+        required=True,
+    ),
+    "POST /v1/dead/{topic}/return": _operation(
+        "Return native AMQP messages to the external queues that they came from, or to `queue`",
+        _ref("Changed"),
+        body={**_request({**_CHOICE, "queue": {**TEXT, "minLength": 1, "maxLength": 255}}), **_CHOSEN},
         required=True,
     ),
     "POST /v1/dead/{topic}/drop": _operation(

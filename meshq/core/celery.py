@@ -4,21 +4,23 @@ This is version 2 of Celery's protocol, the default since Celery 4. A task is a 
 whose body is JSON: [args, kwargs, embed]. An app receives and sends {"args": [...], "kwargs": {...}}."""
 
 import json
+from collections import deque
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 from meshq.core.envelopes import JSON, part, read_json
 from meshq.core.errors import Code, refuse
-from meshq.core.http import Headers, HttpResponse, header
+from meshq.core.http import Headers, HttpResponse, error_code, header
 from meshq.core.message import MAX_EXCERPT, Request, is_id
-from meshq.core.plain import Lacking
+from meshq.core.plain import CORRELATION, Lacking
 from meshq.core.topology import MAX_DELAY_SECONDS
 
 _FOLLOWING = ("callbacks", "errbacks", "chain", "chord")
 """Follow-up tasks. Celery's settings route them, so only its own workers can send them."""
 _ENDS = ("SUCCESS", "FAILURE", "REVOKED")
 """The states of a task that has a result. Other states report that the task started or is being retried."""
+MAX_CHAINED = 1000
 _ARGUMENTS = 'a task has a body such as {"args": [2, 2], "kwargs": {"unit": "cm"}}'
 
 
@@ -41,12 +43,39 @@ def opened(request: Request) -> Request:
     if following:
         raise Lacking(f"only a worker of Celery can go on with its {' and '.join(following)}")
     _time(headers, b"eta")  # `too_early` reads it, and must not raise
-    ident = _told(headers, b"id")
     return request._replace(
-        id=ident if is_id(ident) else request.id,
         body=f'{{"args": {part(text, "0")}, "kwargs": {part(text, "1")}}}'.encode(),
         deadline_ms=_time(headers, b"expires"),
     )
+
+
+def task_id(headers: Headers) -> str:
+    """Return the id of a task, or "". The correlation id has it too if the headers are undecodable or of protocol 1."""
+    return _told(headers, b"id") or _told(headers, CORRELATION)
+
+
+def chained_task_ids(body: bytes | None) -> list[str]:
+    """Return the ids of the tasks that follow this one in a chain, the last task first, at most MAX_CHAINED.
+
+    The client of a chain waits for its last task, so a worker reports a failure for each of them too."""
+    try:
+        _, parsed = read_json(body)
+    except Lacking:
+        return []
+    embed = parsed[2] if isinstance(parsed, list) and len(parsed) == 3 else None
+    pending, ids = deque([embed.get("chain") if isinstance(embed, dict) else None]), dict[str, None]()
+    while pending and len(ids) < MAX_CHAINED:
+        item = pending.popleft()
+        if isinstance(item, list):
+            pending += item
+        elif isinstance(item, dict):
+            options, kwargs = item.get("options"), item.get("kwargs")
+            ident = options.get("task_id") if isinstance(options, dict) else None
+            if isinstance(ident, str) and is_id(ident):
+                ids[ident] = None
+            if item.get("subtask_type") and isinstance(kwargs, dict):  # a nested chain, group or chord
+                pending += [kwargs.get(name) for name in ("tasks", "header", "body")]
+    return list(ids)
 
 
 def too_early(headers: Headers, now_ms: int) -> int:
@@ -59,15 +88,17 @@ def wants_result(headers: Headers) -> bool:
     return _told(headers, b"ignore_result") != "true"
 
 
-def result(headers: Headers, answer: HttpResponse) -> HttpResponse:
-    """The app's answer to the task with these fields, as Celery's rpc backend expects the result."""
+def result(ident: str, answer: HttpResponse) -> HttpResponse:
+    """The app's answer to the task with this id, as Celery's rpc backend expects the result."""
     state, value = "SUCCESS", _value(answer)
     if answer.status >= 400:
-        said = f"the app answered {answer.status}: {answer.body[:MAX_EXCERPT].decode('utf-8', 'replace')}"
+        source = "meshq" if error_code(answer) else "the app"
+        said = f"{source} answered {answer.status}: {answer.body[:MAX_EXCERPT].decode('utf-8', 'replace')}"
         state = "FAILURE"
         value = json.dumps({"exc_type": "RuntimeError", "exc_message": [said], "exc_module": "builtins"})
-    ident = json.dumps(_told(headers, b"id"))
-    body = f'{{"task_id": {ident}, "status": "{state}", "result": {value}, "traceback": null, "children": []}}'
+    body = (
+        f'{{"task_id": {json.dumps(ident)}, "status": "{state}", "result": {value}, "traceback": null, "children": []}}'
+    )
     return HttpResponse(answer.status, [JSON, (b"Amqp-Content-Encoding", b"utf-8")], body.encode())
 
 
@@ -86,7 +117,7 @@ def _told(headers: Headers, name: bytes) -> str:
 
 
 def _time(headers: Headers, name: bytes) -> int | None:
-    """A header with a time, as Unix milliseconds. Without a time zone it is in UTC. Raises Lacking."""
+    """A header with a time, as Unix milliseconds from 0 on. Without a time zone it is in UTC. Raises Lacking."""
     text = _told(headers, name)
     if not text:
         return None
@@ -94,7 +125,7 @@ def _time(headers: Headers, name: bytes) -> int | None:
         found = datetime.fromisoformat(text)
     except ValueError as error:
         raise Lacking(f"its header {name.decode()} is no time: {text[:40]}") from error
-    return round((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp() * 1000)
+    return max(0, round((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp() * 1000))
 
 
 # --- tasks for workers ------------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from meshq.core import topology
-from meshq.core.message import CONTENT_TYPE, DeadLetter, DecodeError, Message, Request, decode, is_id
+from meshq.core.message import CONTENT_TYPE, DeadLetter, DecodeError, Message, NativeMessage, Request, decode, is_id
 from meshq.core.topology import delay_destination, delayed_event_topic, destination, read_name
 
 REJECTED = "rejected"
@@ -81,12 +81,24 @@ class Letter(NamedTuple):
     reply_to: str = ""
     cut: bool = False
     """`body` is truncated, because the broker accepts no larger message."""
+    encoded_properties: bytes | None = None
+    """The properties of `body`, if that is a native AMQP message which the broker itself dead-lettered."""
 
     @property
     def request(self) -> Request | None:
         """None if the letter is not a single request."""
         first = self.records[0] if len(self.records) == 1 else None
         return first if isinstance(first, Request) else None
+
+    @property
+    def native(self) -> NativeMessage | None:
+        """The native AMQP message that died, with its body; None for a message of the mesh."""
+        if self.encoded_properties is not None:
+            return NativeMessage("", self.encoded_properties, body=self.body)
+        request = self.request
+        if request is None or request.native is None:
+            return None
+        return request.native._replace(body=request.with_native_body().body or b"")
 
     @property
     def instance(self) -> str | None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from meshq.core.http import Headers, are_names, carry
+from meshq.core.http import Headers, are_names
 from meshq.core.message import Request
 from meshq.core.plain import Lacking, check_told, fields, fill
 
@@ -111,7 +111,7 @@ def opened(parts: Parts, request: Request) -> Request:
         else:
             with suppress(Lacking):  # the path of the subscription may not need it
                 told[name] = json.loads(part(text, path))
-    own = carry(fields({"headers": told})).headers + ([] if body is request.body else [JSON])
+    own = fields({"headers": told}) + ([] if body is request.body else [JSON])
     return request._replace(headers=replaced(request.headers, own), body=body)
 
 

@@ -47,6 +47,9 @@ version.
       t   uint  how often an instance broke off or was lost, maybe because of this message; default 0
       q   bool  the caller named no version, so the topic is the current major or its substitute; default false
       y   word  a durable message: the `Meshq-Again` of its last attempt, at most MAX_AGAIN characters
+      am  array made from a native AMQP message: its external queue (str), its encoded properties (bin), why they cannot
+                be decoded (str), and the size of its body (uint) if that differs from the HTTP body, else nil. That
+                body is then the end of the payload
     response
       s   uint  status
       h   array as above
@@ -127,6 +130,20 @@ Which = tuple[str, int, int, int]
 """The id, the attempt, `replays` and `replay_ms`. Together they identify a message."""
 
 
+class NativeMessage(NamedTuple):
+    """The native AMQP message that a request was made from. It travels with every retry and dead letter, because the
+    mapping to HTTP is not reversible."""
+
+    queue: str
+    """The external queue that it was consumed from; "" if it came from an exchange, a stream or a mesh queue."""
+    properties: bytes
+    """Encoded as on the wire (core/amqp_properties.py)."""
+    error: str = ""
+    """Why the properties cannot be decoded. The request then lacks the headers, and must not reach the app."""
+    body: bytes | None = None
+    """None if the request has the same body."""
+
+
 class Request(NamedTuple):
     id: str
     method: str
@@ -163,6 +180,7 @@ class Request(NamedTuple):
     store keeps it, under the idempotency key."""
     key_generated: bool = False
     """The caller's SDK generated the idempotency key: see core/idempotency.py. The receiving app does not see this."""
+    native: NativeMessage | None = None
 
     @property
     def durable(self) -> bool:
@@ -171,6 +189,12 @@ class Request(NamedTuple):
     @property
     def which(self) -> Which:
         return self.id, self.attempt, self.replays, self.replay_ms
+
+    def with_native_body(self) -> "Request":
+        """Return the request with the body that was published, before it was taken out of an envelope."""
+        if self.native is None or self.native.body is None:
+            return self
+        return self._replace(body=self.native.body, native=self.native._replace(body=None))
 
 
 class Response(NamedTuple):
@@ -265,6 +289,14 @@ def encode_request(message: Request) -> bytes:
     _add(header, message, _REQUEST)
     if message.accepted_ms is not None:
         _add(header, message, _DURABLE)
+    if (native := message.native) is not None:
+        header["am"] = [
+            native.queue,
+            native.properties,
+            native.error,
+            None if native.body is None else len(native.body),
+        ]
+        body = (body or b"") + (native.body or b"")
     return _record(header, body or b"")
 
 
@@ -370,6 +402,9 @@ def _request(ident: str, fields: dict[str, Any], payload: bytes) -> Request:
     if not isinstance(target, bytes) or not is_target(target, verb):
         raise DecodeError("field p is not the path of a request")
     accepted_ms = _number(fields["a"], "a") if "a" in fields else None
+    native = None
+    if "am" in fields:
+        native, payload = _native(fields["am"], payload)
     return Request(
         ident,
         method,
@@ -395,7 +430,22 @@ def _request(ident: str, fields: dict[str, Any], payload: bytes) -> Request:
         "q" in fields and _flag(fields["q"], "q"),
         _plain(fields["y"], "y", MAX_AGAIN) if accepted_ms is not None and "y" in fields else "",
         "gk" in fields and _flag(fields["gk"], "gk"),
+        native,
     )
+
+
+def _native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
+    """Return the native message, and the part of the payload that is the HTTP body."""
+    if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
+        raise DecodeError("field am is not a native AMQP message")
+    native = NativeMessage(_text(value[0], "am", 255), value[1], _text(value[2], "am", MAX_HEADER))
+    size = _number(value[3], "am")
+    if size is None:
+        return native, payload
+    if size > len(payload):
+        raise DecodeError(f"field am claims a body of {size} bytes, and the payload has {len(payload)}")
+    start = len(payload) - size
+    return native._replace(body=payload[start:]), payload[:start]
 
 
 _NOTHING_DURABLE = ("", b"", "", 0)

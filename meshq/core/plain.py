@@ -2,18 +2,30 @@
 templates that are filled from such a message. docs/from-rabbitmq.md describes both."""
 
 import json
+import math
 import re
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-from meshq.core.http import TRACE_CONTEXT, Headers, HttpResponse, are_names, carry_response, header, is_path
+from meshq.core.http import (
+    HOP_BY_HOP,
+    TRACE_CONTEXT,
+    Headers,
+    HttpResponse,
+    are_names,
+    carry_response,
+    controls,
+    header,
+    is_path,
+)
 
 MAX_HEADERS = 100
-LONGEST_NAME = 100
 LONGEST_VALUE = 8000
 """Bytes of a field's value. Many servers refuse a longer line."""
 MOST_BYTES = 64 * 1024
@@ -21,35 +33,85 @@ MOST_BYTES = 64 * 1024
 LONGEST_EXPIRATION = 2**32 - 1
 """Milliseconds. For a longer one RabbitMQ closes the channel (rabbitmq.com/docs/ttl)."""
 
-_CONTROL = re.compile(rb"[\0-\x1f\x7f]")
-_TAKEN = re.compile(rb"amqp[-_.]|host\Z", re.IGNORECASE)
-"""Reserved names: those of properties, some of which the broker vouches for, and Host, which many servers accept only
-once."""
+HEADER_PREFIX = b"Amqp-Header-"
+"""Precedes the percent-encoded name of a header that cannot keep its own name in HTTP."""
+OMITTED = b"Amqp-Omitted-Headers"
+"""Lists the headers that exceed a limit."""
+_RESERVED = re.compile(
+    rb"(amqp|meshq)-.*|host|expect|content-(type|encoding|length)|" + b"|".join(sorted(HOP_BY_HOP)), re.ASCII
+)
+"""Names that belong to the properties, to the mesh, or to the HTTP connection."""
+_REQUEST_SEMANTICS = re.compile(
+    rb"(accept|access-control|client-cert|content|if|proxy|sec|x-forwarded|x-http-method|x-original)(-.*)?"
+    rb"|authorization|cache-control|cookie|date|early-data|forwarded|from|http2-settings|max-forwards|origin|pragma"
+    rb"|prefer|priority|range|referer|user-agent|via|x-method-override|x-real-ip|x-requested-with|x-rewrite-url"
+)
+"""Names that describe an HTTP request or its client, so that servers and frameworks act on them."""
+_AS_HYPHENS = bytes.maketrans(b"_.", b"--")
+"""CGI, WSGI and PHP cannot tell `Content_Type` from `Content-Type`."""
+_BYTE_SEQUENCE = re.compile(rb":((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{4}|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)):")
+"""A non-empty byte sequence of RFC 9651, section 3.3.5."""
 CORRELATION = b"amqp-correlation-id"
 """The field for the correlation id, which must return to its client byte for byte."""
 _ESCAPED = re.compile(rb"[\0-\x1f\x7f%]")
 
 
-def fields(properties: Mapping[str, Any]) -> Headers:
-    """`Content-Type`, `Content-Encoding`, `Amqp-<Property>` for the other properties, and the entries of the header
-    table whose names are valid field names."""
-    named = [
-        (_field_of(name, value), _exact(value) if name == "correlation_id" else value)
-        for name, value in properties.items()
+def fields(properties: Mapping[str, Any], *, rename_request_headers: bool = False) -> Headers:
+    """Map the properties and headers of a native AMQP message to HTTP headers.
+
+    Args:
+        properties: The decoded properties by their AMQP names, with the table `headers`.
+        rename_request_headers: Also prefix names such as `origin`, which the publisher of a message does not mean in
+            their HTTP sense. Leave it off for a response, and for names that the user has configured.
+    """
+    table = properties.get("headers")
+    entries = [(_as_bytes(name), value) for name, value in table.items()] if isinstance(table, dict) else []
+    defaults = {
+        known: value
+        for name, value in entries
+        if (known := _CONTENT.get(name.lower())) and isinstance(value, str | bytes) and len(value) <= 255
+    }
+    found = [
+        (_field_of(name, value), _exact(value) if name == "correlation_id" else _encode_value(value))
+        for name, value in {**defaults, **properties}.items()
         if name != "headers"
     ]
-    table = properties.get("headers")
-    for name, value in table.items() if isinstance(table, dict) else ():
-        encoded = str(name).encode("utf-8", "replace")
-        if len(encoded) <= LONGEST_NAME and are_names([encoded]) and not _TAKEN.match(encoded):
-            named.append((encoded, value))
-    found, room = [], MOST_BYTES
-    for name, value in named[:MAX_HEADERS]:
-        text = _text(value)
-        if (size := len(name) + len(text)) <= room:
+    room = MOST_BYTES - len(OMITTED) - LONGEST_VALUE - sum(len(name) + len(value) for name, value in found)
+    omitted = []
+    for name, value in entries:
+        field = _map_name(name, rename_request_headers), _encode_value(value)
+        size = len(field[0]) + len(field[1])
+        if len(found) < MAX_HEADERS - 1 and len(field[1]) <= LONGEST_VALUE and size <= room:
             room -= size
-            found.append((name, text))
-    return found
+            found.append(field)
+        else:
+            omitted.append(_quote_name(name))
+    return [*found, (OMITTED, b",".join(omitted)[:LONGEST_VALUE])] if omitted else found
+
+
+_CONTENT = {b"content-type": "content_type", b"content-encoding": "content_encoding"}
+"""Headers that stand in for a missing property."""
+
+
+@lru_cache(maxsize=1024)
+def _map_name(name: bytes, rename_request_headers: bool) -> bytes:
+    normalised = name.lower().translate(_AS_HYPHENS)
+    has_meaning = _RESERVED.fullmatch(normalised) or (
+        rename_request_headers and _REQUEST_SEMANTICS.fullmatch(normalised)
+    )
+    return name if are_names([name]) and not has_meaning else HEADER_PREFIX + _quote_name(name)
+
+
+def _quote_name(name: bytes) -> bytes:
+    return quote(name, safe="").encode()
+
+
+def header_aliases(name: bytes) -> tuple[bytes, ...]:
+    """Return the lower-case HTTP names to look for when a path template or a filter names a header."""
+    lowered, prefixed = name.lower(), (HEADER_PREFIX + _quote_name(name)).lower()
+    if lowered.startswith(b"amqp-"):  # a header must not pass for a property that the broker vouches for
+        return (lowered,)
+    return (prefixed,) if lowered == b"host" else (lowered, prefixed)
 
 
 _CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
@@ -71,30 +133,57 @@ def _titled(name: str) -> bytes:
     return name.replace("_", "-").title().encode()
 
 
-def _text(value: object) -> bytes:
-    """Text and bytes as they are, without control characters; tables and lists as JSON."""
-    if isinstance(value, str):
-        data = value.encode("utf-8", "replace")
-    elif isinstance(value, bytes):
-        data = value
-    elif isinstance(value, bool | dict | list | None):
-        data = json.dumps(value, default=_plain).encode()
+def _encode_value(value: object) -> bytes:
+    """Return a lossless HTTP field value. Tables and arrays become JSON."""
+    if isinstance(value, str | bytes):
+        data = _as_bytes(value)
     else:
-        data = _plain(value).encode("utf-8", "replace")
-    return _CONTROL.sub(b"?", data[:LONGEST_VALUE])
+        converted = _as_json(value)
+        data = (converted if isinstance(converted, str) else json.dumps(converted)).encode()
+    # HTTP forbids control characters, and strips whitespace around a value (RFC 9110, section 5.5).
+    is_valid = not controls(data) and data == data.strip() and not _BYTE_SEQUENCE.fullmatch(data)
+    return data if is_valid else _as_byte_sequence(data)
+
+
+def decode_value(value: bytes) -> bytes:
+    """Return the bytes of a string that `fields` has made an HTTP field value."""
+    encoded = _BYTE_SEQUENCE.fullmatch(value)
+    return value if encoded is None else b64decode(encoded[1])
+
+
+def _as_byte_sequence(data: bytes) -> bytes:
+    return b":%b:" % b64encode(data)
+
+
+def _as_json(value: object) -> object:
+    """Replace the AMQP field types that JSON lacks with strings."""
+    match value:
+        case dict():
+            return {_as_json(name): _as_json(item) for name, item in value.items()}
+        case list():
+            return [_as_json(item) for item in value]
+        case str() | bytes():
+            data = _as_bytes(value)
+            text = data.decode("utf-8", "replace")
+            is_text = text.encode() == data and not _BYTE_SEQUENCE.fullmatch(data)
+            return text if is_text else _as_byte_sequence(data).decode()
+        case Decimal():
+            return format(value, "f")
+        case date():
+            return value.isoformat()
+        case float() if not math.isfinite(value):
+            return json.dumps(value)
+    return value
+
+
+def _as_bytes(value: object) -> bytes:
+    return value if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
 def _exact(value: object) -> bytes:
     """A lossless encoding, because a client matches its answer by these bytes. Control bytes and % are
     percent-encoded."""
-    data = value if isinstance(value, bytes) else _plain(value).encode("utf-8", "replace")
-    return _ESCAPED.sub(lambda found: b"%%%02X" % ord(found[0]), data)
-
-
-def _plain(value: object) -> str:
-    if isinstance(value, bytes):
-        return value.decode("utf-8", "replace")
-    return value.isoformat() if isinstance(value, date) else str(value)
+    return _ESCAPED.sub(lambda found: b"%%%02X" % ord(found[0]), _as_bytes(value))
 
 
 _TEXTS = frozenset(("content_type", "content_encoding", "correlation_id", "message_id", "type", "app_id"))
@@ -185,7 +274,7 @@ class PathTemplate:
         """The path for the message with these fields. Raises Lacking."""
         path = self.text
         if "{" in path:
-            path = _PLACE.sub(lambda place: quote(_part(place[1], headers, "path"), safe=""), path)
+            path = _PLACE.sub(lambda place: quote(decode_value(_part(place[1], headers, "path")), safe=""), path)
         return _checked(path, self.text)
 
 
@@ -247,7 +336,7 @@ def _is_told(place: str) -> bool:
 def _part(place: str, headers: Headers, needing: str) -> bytes:
     if place.startswith(_HEADER):
         name = place.removeprefix(_HEADER)
-        found = header(headers, name.lower().encode())
+        found = next(filter(None, (header(headers, alias) for alias in header_aliases(name.encode()))), None)
         what = f"header {name}"
     elif place == _TYPE:
         found, what = header(headers, b"amqp-type"), "type"

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
+from meshq.core.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 from meshq.core.cloudevents import EncodedEvent
 from meshq.core.envelopes import Wrap, parse_wrap
 from meshq.core.errors import Code, Problem, Refused, refuse
@@ -14,7 +15,7 @@ from meshq.core.http import Headers, header
 from meshq.core.maps import MapReader, parse_flag, read_each
 from meshq.core.message import Request
 from meshq.core.names import EventAddress, check_service, parse_event
-from meshq.core.plain import MOST_BYTES, KeyTemplate, Lacking, as_text, fit, properties
+from meshq.core.plain import MOST_BYTES, KeyTemplate, Lacking, as_text, decode_value, fit, properties
 from meshq.core.subscriptions import Existing
 from meshq.core.topology import PREFIX
 
@@ -27,8 +28,6 @@ NOBODY = f"{PREFIX}nobody"
 """The `reply_to` of a durable call: no queue has this name. Many workers fail on a message without a `reply_to`."""
 LONGEST_TYPE = 255
 LONGEST_DETAIL = 1000
-_OF_THE_BROKER = frozenset((b"x-death", b"x-delivery-count", b"x-acquired-count"))
-"""Headers that became text in a request, although the broker and its clients expect tables and numbers in them."""
 _LEFT_OUT = frozenset(
     b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key".split()
 )
@@ -214,25 +213,43 @@ def unheard(service: str, exchange: str, key: str) -> Problem:
 
 def as_dead_letter(
     request: Request, place: Existing, reason: str, detail: str, status: int | None, attempts: int
-) -> PlainMessage | None:
-    """Turn `request` back into a plain message for the dead-letter exchange or queue `place`, with the reason in its
-    headers. `status` is from the app's last answer. None: the fields fit no plain message, so the request is forged."""
-    published = [header(request.headers, name) or b"" for name in (b"amqp-exchange", b"amqp-routing-key")]
-    if not fit(request.headers) or max(map(len, published)) > 255:
+) -> tuple[str, bytes, bytes] | None:
+    """Restore the native message of `request` for an external dead-letter exchange or queue.
+
+    Args:
+        request: The dead request.
+        place: The exchange or queue.
+        reason: A reason from core/dead.py. It goes into a header, like the remaining arguments.
+        detail: The explanation for people.
+        status: The status of the app's last response, if any.
+        attempts: The number of attempts made.
+
+    Returns:
+        The routing key, the encoded properties and the body. None if the mesh must keep the dead letter, because its
+        properties are undecodable or do not fit a frame.
+    """
+    names = (b"amqp-exchange", b"amqp-routing-key")
+    published = [decode_value(header(request.headers, name) or b"") for name in names]
+    if request.native is None or request.native.error or max(map(len, published)) > 255:
         return None
     exchange, key = map(as_text, published)
-    told = properties([field for field in request.headers if field[0].lower() not in _OF_THE_BROKER])
-    told["delivery_mode"] = 2
-    told["headers"] |= {
-        "meshq-reason": reason,
-        "meshq-detail": detail[:LONGEST_DETAIL],
-        "meshq-attempts": attempts,
-        "meshq-exchange": exchange,
-        "meshq-routing-key": key,
+    added: dict[bytes, str | int] = {
+        b"meshq-reason": reason,
+        b"meshq-detail": detail[:LONGEST_DETAIL],
+        b"meshq-attempts": attempts,
+        b"meshq-exchange": exchange,
+        b"meshq-routing-key": key,
     }
     if status is not None:
-        told["headers"]["meshq-status"] = status
-    return PlainMessage(place.queue or place.key or key, told, request.body or b"")
+        added[b"meshq-status"] = status
+    try:
+        edited = AmqpProperties(request.native.properties)
+        edited.remove("user_id", "expiration")
+        edited.make_persistent()
+        edited.edit_headers({*DELIVERY_HEADERS, *ROUTING_HEADERS, b"meshq-status"}, added)
+        return place.queue or place.key or key, edited.encode(), request.with_native_body().body or b""
+    except ValueError:
+        return None
 
 
 def _check_size(headers: Headers) -> None:

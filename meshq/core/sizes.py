@@ -8,12 +8,13 @@ A body counts as long as it exists. Every object that holds a body also holds a 
 the garbage collector takes it."""
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Protocol, TypeVar
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import SAFE_METHODS, HttpRequest, HttpResponse
 from meshq.core.instances import LIVE, Snapshot
-from meshq.core.message import DeadLetter, Fault, Message, Request, Response, decode, encode
+from meshq.core.message import DeadLetter, DecodeError, Fault, Message, Request, Response, decode, encode
 from meshq.core.names import parse_topic
 
 ROOM = 16 * 1024
@@ -49,6 +50,9 @@ def _less(record: Message, size: int, largest: int) -> Message:
             fault = fault._replace(failed=record.failed, callback=record.callback, trace=record.trace)
             return fault._replace(tracestate=record.tracestate, baggage=record.baggage)
         case DeadLetter():
+            with suppress(DecodeError):
+                if len(smaller := _without_unwrapped_bodies(record.body)) < len(record.body):
+                    return record._replace(body=smaller)
             whole = len(record.body)
             detail = f"{record.detail} (only the beginning of its {whole} bytes is kept: {_limit(largest)})"
             return record._replace(
@@ -56,6 +60,11 @@ def _less(record: Message, size: int, largest: int) -> Message:
             )
         case _:
             return record
+
+
+def _without_unwrapped_bodies(body: bytes) -> bytes:
+    """Keep only the published body of a native message: the sidecar can take it out of its envelope again."""
+    return b"".join([encode(item.with_native_body() if isinstance(item, Request) else item) for item in decode(body)])
 
 
 def _beginning(message: bytes, most: int) -> bytes:

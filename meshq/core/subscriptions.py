@@ -15,6 +15,7 @@ from meshq.core import topology
 from meshq.core.cloudevents import percent_encoded
 from meshq.core.envelopes import Parts
 from meshq.core.message import Request
+from meshq.core.plain import header_aliases
 from meshq.core.topology import Topology, without
 
 ANY_NUMBER = ("**", "#")
@@ -168,11 +169,13 @@ def admission(subscription: Subscription) -> Callable[[Request], bool] | None:
     if not subscription.filter:
         return None
     wanted = {name.encode(): _written(name, value) for name, value in subscription.filter}
+    is_native = isinstance(subscription.events, Existing)
+    names = {alias: name for name in wanted for alias in (header_aliases(name) if is_native else (name,))}
 
     def admits(event: Request) -> bool:
         met = set()
         for name, value in event.headers:
-            lowered = name.lower()
+            lowered = names.get(name.lower(), b"")
             if value in wanted.get(lowered, ()):
                 met.add(lowered)
         return len(met) == len(wanted)

@@ -128,7 +128,8 @@ class Handover:
             done(Problem(Code.OVERLOADED, f"{len(self._open)} durable messages already wait for the broker's confirm"))
             return
         largest = self._broker.largest
-        if largest is not None and not fits(size, largest):
+        # A returned native message needs no room for retries.
+        if largest is not None and publication.encoded_properties is None and not fits(size, largest):
             done(too_large(size, largest))
             return
         lane = f"{publication.key} {key}" if key and not self._always_spool else ""  # the spool keeps order by itself

@@ -26,6 +26,7 @@ CORE_MAY = {
     *(
         "bisect",
         "datetime",
+        "decimal",
         "difflib",
         "fractions",
         "functools",

@@ -142,10 +142,15 @@ class ConfirmedChannel:
     def _on_return(self, method: bytes, header: bytes) -> None:
         """Messages come back in the order in which they were sent, so the search continues where the last one ended.
         The id alone is not enough: a message, its dead letter and its result share it."""
-        what = (frames.read_header(header).message_id, *frames.read_return(method))
+        ident, place = frames.read_header(header).message_id, frames.read_return(method)
         for tag in range(max(self._last_returned + 1, next(iter(self.window), 1)), self._tag + 1):
             message = self.window.get(tag)
-            if message is not None and (message.publication.message_id, *message.publication[:2]) == what:
+            if message is None or message.publication[:2] != place:
+                continue
+            if message.publication.encoded_properties is not None:
+                # A republished native message may have no id. Marking too many risks a duplicate, never a loss.
+                self.window[tag] = message._replace(returned=True)
+            elif message.publication.message_id == ident:
                 self.window[tag] = message._replace(returned=True)
                 self._last_returned = tag
                 return

@@ -15,6 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from typing import Any, Protocol
 
 from pika.spec import BasicProperties
@@ -104,10 +105,16 @@ class AmqpDelivery:
             return None
         return count if isinstance(count, int) else None
 
+    @property
+    def encoded_properties(self) -> bytes:
+        return self._header[12:]
+
     def properties(self) -> dict[str, Any]:
         found = {name: value for name, value in (("exchange", self._exchange), ("routing_key", self._key)) if value}
         told = vars(read_properties(self._header))
-        return found | {name: value for name, value in told.items() if value is not None}
+        if told["timestamp"] is not None and told["timestamp"] >= 2**63:
+            told["timestamp"] -= 2**64
+        return found | {name: _sign_timestamps(value) for name, value in told.items() if value is not None}
 
     def ack(self) -> None:
         if self._settler is not None:
@@ -434,8 +441,24 @@ class AckBatcher:
 
 def read_properties(header: bytes) -> BasicProperties:
     """`header` is the payload of a content header frame. Raises DecodeError: a broker passes on tables that pika cannot
-    decode, for example a time beyond the year 9999 or a table nested some hundred deep."""
+    decode, such as one that is nested more than 32 deep."""
     try:
         return BasicProperties().decode(header[12:])
     except Exception as error:
         raise DecodeError(f"its properties cannot be read: {type(error).__name__}: {str(error)[:200]}") from error
+
+
+def _sign_timestamps(value: Any) -> Any:
+    """Decode timestamps before 1970. Clients write them as signed numbers, and pika returns them as unsigned integers,
+    which no other field type can make so large."""
+    match value:
+        case dict():
+            return {name: _sign_timestamps(item) for name, item in value.items()}
+        case list():
+            return [_sign_timestamps(item) for item in value]
+        case int() if value >= 2**63:
+            try:
+                return datetime.fromtimestamp(0, UTC) + timedelta(seconds=value - 2**64)
+            except OverflowError:
+                return value - 2**64
+    return value

@@ -239,12 +239,13 @@ def encode(
 ) -> bytes:
     """All frames of one message. A reply's correlation id is the id of its request. Raises ValueError if a property is
     longer than AMQP allows."""
-    exchange, key, body, message_id, kind, reply_to, expiration_ms, priority, plain, _ = publication
+    exchange, key, body, message_id, kind, reply_to, expiration_ms, priority, plain, _, encoded = publication
     if plain is not None:
-        left = None if expiration_ms is None else str(min(expiration_ms, LONGEST_EXPIRATION))
-        own = {"message_id": message_id, "reply_to": reply_to or None, "expiration": left, "priority": priority}
-        told = {**plain, **{name: value for name, value in own.items() if value is not None}}
-        encoded = b"".join(BasicProperties(**told).encode())
+        if encoded is None:
+            left = None if expiration_ms is None else str(min(expiration_ms, LONGEST_EXPIRATION))
+            own = {"message_id": message_id, "reply_to": reply_to or None, "expiration": left, "priority": priority}
+            told = {**plain, **{name: value for name, value in own.items() if value is not None}}
+            encoded = b"".join(BasicProperties(**told).encode())
         flags, properties = int.from_bytes(encoded[:2], "big"), encoded[2:]
         return publish_method(channel, exchange, key, mandatory) + content(channel, flags, properties, body, frame_max)
     method, flags, before, reply, after = _shape(channel, exchange, key, kind, reply_to, priority, mandatory, user, app)

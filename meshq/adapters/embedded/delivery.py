@@ -140,6 +140,7 @@ class EmbeddedDelivery:
     """`ports.Delivery`. It belongs to its holder until it is settled or the holder loses it."""
 
     content_type = CONTENT_TYPE
+    encoded_properties = bytes(2)  # no flags: this broker has no native AMQP messages
 
     def __init__(self, entry: QueuedMessage, holder: "Holder", body: bytes) -> None:
         publication = entry.publication

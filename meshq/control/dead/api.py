@@ -5,19 +5,20 @@ from urllib.parse import parse_qs, unquote
 
 from meshq.control import bodies
 from meshq.control.dead.letters import DeadLetters
+from meshq.control.dead.replay import is_external_queue
 from meshq.control.dead.views import LetterFilter, parse_since, too_short
 from meshq.core.call import address_of
 from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path, problem
 
 PREFIX = "/v1/dead"
-PATHS = "here are /v1/dead, /v1/dead/<topic>, /v1/dead/<topic>/<id>, /v1/dead/<topic>/replay and /v1/dead/<topic>/drop"
+PATHS = "here are /v1/dead, /v1/dead/<topic>, /v1/dead/<topic>/<id> and /v1/dead/<topic>/{replay,return,drop}"
 USUAL_LIMIT = 100
 MOST_IDS = 1000
 MORE = b"Meshq-More"
 
 _OF_DROP = {"ids": list, "reason": str, "since": str, "limit": int, "all": bool, "dryRun": bool}
-_OF_REPLAY = {**_OF_DROP, "to": str, "force": bool}
+_ACTIONS = {"replay": {**_OF_DROP, "to": str, "force": bool}, "return": {**_OF_DROP, "queue": str}, "drop": _OF_DROP}
 
 
 async def answer(dead: DeadLetters, request: HttpRequest, now_ms: int) -> HttpResponse:
@@ -27,12 +28,12 @@ async def answer(dead: DeadLetters, request: HttpRequest, now_ms: int) -> HttpRe
     parts = [unquote(part) for part in path.removeprefix(PREFIX).split("/")[1:]]
     if not all(parts) or len(parts) > 2:
         return no_such_path(PATHS)
-    if len(parts) == 2 and (what := parts[1]) in ("replay", "drop"):
+    if len(parts) == 2 and (what := parts[1]) in _ACTIONS:
         if request.method != b"POST":
             return method_not_allowed(b"POST", f"send POST to {what} dead letters")
         return await _change(dead, parts[0], what, request, now_ms)
     if request.method not in READS:
-        return method_not_allowed(b"GET, HEAD", "to change something, POST to .../replay or .../drop")
+        return method_not_allowed(b"GET, HEAD", "to change something, POST to .../replay, .../return or .../drop")
     if len(parts) == 2:
         return await _show(dead, parts[0], parts[1], query)
     return await _list(dead, {**query, "topic": parts} if parts else query, now_ms)
@@ -73,11 +74,16 @@ async def _show(dead: DeadLetters, topic: str, ident: str, query: dict[str, list
 
 
 async def _change(dead: DeadLetters, topic: str, what: str, request: HttpRequest, now_ms: int) -> HttpResponse:
-    said = bodies.read_map(request, _OF_REPLAY if what == "replay" else _OF_DROP)
+    said = bodies.read_map(request, _ACTIONS[what])
     to = None if said.get("to") is None else address_of(said["to"])
     dry_run, wanted = bool(said.get("dryRun")), _wanted(said, now_ms)
     if what == "replay":
         changed = await dead.replay(topic, wanted, to, dry_run=dry_run, force=bool(said.get("force")))
+    elif what == "return":
+        queue = said.get("queue")
+        if queue is not None and not is_external_queue(queue):
+            raise refuse(Code.BAD_REQUEST, "queue: give a name of 1 to 255 bytes that does not begin with `meshq.`")
+        changed = await dead.return_to_queue(topic, wanted, queue or "", dry_run=dry_run)
     else:
         changed = await dead.drop(topic, wanted, dry_run=dry_run)
     kept = sum(letter["outcome"] == "kept" for letter in changed.letters)

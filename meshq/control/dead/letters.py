@@ -1,4 +1,4 @@
-"""Reads, replays and drops dead letters.
+"""Reads, replays, returns and drops dead letters.
 
 Reading never loses a letter: letters are fetched and then requeued. A control API serves one such request at a time.
 Letters that another process has fetched are invisible here until it requeues them.
@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
-from meshq.control.dead.replay import LetterReplay, outcome
+from meshq.control.dead.replay import LetterReplay, Resend, Stays, outcome, plan_return, resend
 from meshq.control.dead.views import LetterFilter, full, of_topic, read_delivery, row
 from meshq.control.errors import Unreachable, not_ready
 from meshq.core import names, topology
@@ -143,7 +143,20 @@ class DeadLetters:
     ) -> Changed:
         """Replay the wanted dead letters, to their own queues or to another address. `force` as in replay.py."""
         found = None if to is None else await self._route(to)
-        replay = LetterReplay(self._broker, self._clock, self._publish, self._listed, found, force, dry_run)
+        return await self._republish(
+            topic, wanted, lambda letter: resend(letter, found, self._clock.mesh_ms(), force), dry_run
+        )
+
+    async def return_to_queue(
+        self, topic: str | None, wanted: LetterFilter, queue: str, *, dry_run: bool = False
+    ) -> Changed:
+        """Return native AMQP messages to the external `queue`, or if that is empty, to the queues they came from."""
+        return await self._republish(topic, wanted, lambda letter: plan_return(letter, queue), dry_run)
+
+    async def _republish(
+        self, topic: str | None, wanted: LetterFilter, decide: Callable[[Letter], Resend | Stays], dry_run: bool
+    ) -> Changed:
+        replay = LetterReplay(self._broker, self._clock, self._publish, self._listed, decide, dry_run)
         return await self._change(topic, wanted, replay.bring_back)
 
     async def drop(self, topic: str | None, wanted: LetterFilter, *, dry_run: bool = False) -> Changed:

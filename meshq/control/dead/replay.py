@@ -13,27 +13,32 @@ published the replay (names.OPERATOR); `Meshq-Caller` and `allow` in the route p
 For every other receiver the name is only a claim. For the same reason a letter that names a queue of another topic
 stays dead unless the operator uses --force: otherwise its sender could have us publish a message that the sender itself
 may not publish.
+
+A native AMQP message can also be returned: the original message is published to the external queue that it came from.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from hashlib import sha256
 from typing import Any, NamedTuple
 
 from meshq.control.dead.views import read_delivery, row
 from meshq.core import topology
+from meshq.core.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 from meshq.core.dead import LOOP, MAX_REPLAYS, UNDECODABLE, Letter
 from meshq.core.errors import Problem
 from meshq.core.message import Fault, Request, Response, encode_fault, encode_request, encode_response
 from meshq.core.routing import Route
-from meshq.core.topology import partition, read_name, results_service
+from meshq.core.topology import Binding, ExchangeSpec, Topology, partition, read_name, results_service
 from meshq.core.views import timestamp
 from meshq.messaging.handover import Fate, Told
 from meshq.ports import Broker, Clock, Delivery, Publication, QueueStats
 from meshq.tasks import settle
 
-CALLED_AGAIN, RESULT = "replay", "result"
+CALLED_AGAIN, RESULT, RETURNED = "replay", "result", "return"
 
 
 class Resend(NamedTuple):
@@ -45,6 +50,8 @@ class Resend(NamedTuple):
     queue: str
     note: str
     """A change to the message that the operator should know about; "" if there is none."""
+    encoded_properties: bytes | None = None
+    """The properties of a native message that is returned to an external queue."""
 
 
 class Stays(NamedTuple):
@@ -60,6 +67,11 @@ def resend(letter: Letter, to: Route | None, now_ms: int, force: bool) -> Resend
     if letter.cut:
         return Stays(
             "it cannot be replayed: it was too large for the broker, which kept only its beginning. You can show it and drop it"
+        )
+    if (native := letter.native) is not None and native.error:
+        return Stays(
+            "it cannot be replayed: its properties cannot be decoded. `meshq dead return` sends it back to its queue",
+            UNDECODABLE,
         )
     requests = [record for record in letter.records if isinstance(record, Request)]
     if requests and len(requests) == len(letter.records):
@@ -181,6 +193,43 @@ def _answer_again(letter: Letter, answers: list[Response | Fault], force: bool) 
     return Resend(topology.REPLIES, topology.results_key(service), body, RESULT, "", letter.queue, "")
 
 
+def plan_return(letter: Letter, queue: str) -> Resend | Stays:
+    """Decide how to return a native message to an external queue: to `queue`, or by default to the one it came from."""
+    native = letter.native
+    if letter.cut:
+        return Stays("it cannot be returned: it was too large for the broker, which kept only its beginning")
+    if native is None:
+        return Stays("it is not a message of an external AMQP client: use `meshq dead replay`")
+    queue = queue or native.queue
+    if not queue:
+        return Stays(
+            "it came from an exchange, a stream or a mesh queue, not from an external queue: name one with --queue"
+        )
+    # The service wrote the letter, and must not reach the queues of other services with the operator's permissions.
+    if not is_external_queue(queue):
+        return Stays(f"it names {queue}, which is not an external queue: name one with --queue")
+    try:
+        properties = AmqpProperties(native.properties)
+        properties.remove("user_id")  # the broker accepts only the publisher's own name
+        properties.edit_headers(DELIVERY_HEADERS)
+        encoded = properties.encode()
+    except ValueError as error:
+        return Stays(f"it cannot be returned: {error}")
+    # The default exchange would also deliver it to every queue that CC names. A fanout exchange ignores routing keys.
+    exchange = _fanout_exchange(queue) if properties.header_names() & ROUTING_HEADERS else ""
+    return Resend(exchange, queue, native.body or b"", RETURNED, "", queue, "", encoded)
+
+
+def is_external_queue(name: str) -> bool:
+    return (
+        0 < len(name.encode("utf-8", "replace")) <= 255 and name.isprintable() and not name.startswith(topology.PREFIX)
+    )
+
+
+def _fanout_exchange(queue: str) -> str:
+    return f"{topology.RETURN}.{sha256(queue.encode()).hexdigest()[:16]}"
+
+
 AT_ONCE = 200
 """The most replays that await their confirms at a time."""
 SECONDS = 60.0
@@ -195,15 +244,14 @@ class _Plan(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LetterReplay:
-    """One request to replay letters. `publish` is Handover.publish; `listed` returns every queue of the broker."""
+    """One request to replay or return letters. `publish` is Handover.publish; `listed` returns every queue."""
 
     broker: Broker
     clock: Clock
     publish: Callable[[Publication, Told], None]
     listed: Callable[[], Awaitable[list[QueueStats]]]
-    to: Route | None
-    """None: each goes back to its own queue."""
-    force: bool
+    decide: Callable[[Letter], Resend | Stays]
+    """`resend` or `plan_return`, with the request's options."""
     dry_run: bool
 
     async def bring_back(self, deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
@@ -218,22 +266,35 @@ class LetterReplay:
                 letters += [outcome(read_delivery(delivery), "kept", f"not tried: {stop}") for delivery in group]
                 continue
             plans = await self._plans(group)
-            fates = [self._publish(plan) for plan in plans]
-            for plan, told in zip(plans, fates, strict=True):
-                fate = None if told is None else await told
-                if isinstance(fate, Problem):
-                    stop = fate.detail
-                letters.append(_brought_back(plan, fate))
+            async with self._bind_fanout_exchanges(plans):
+                fates = [self._publish(plan) for plan in plans]
+                for plan, told in zip(plans, fates, strict=True):
+                    fate = None if told is None else await told
+                    if isinstance(fate, Problem):
+                        stop = fate.detail
+                    letters.append(_brought_back(plan, fate))
             if self.clock.monotonic() > until:
                 stop = f"{SECONDS:g} s have passed"
         return letters
 
+    @asynccontextmanager
+    async def _bind_fanout_exchanges(self, plans: Sequence[_Plan]) -> AsyncIterator[None]:
+        returns = [plan.what for plan in plans if isinstance(plan.what, Resend) and plan.what.kind == RETURNED]
+        bindings = tuple({Binding(what.exchange, what.queue, "") for what in returns if what.exchange})
+        if self.dry_run or not bindings:
+            yield
+            return
+        fanout = Topology(tuple(ExchangeSpec(binding.source, "fanout") for binding in bindings), (), bindings)
+        try:
+            await self.broker.declare(fanout)
+            yield
+        finally:
+            await self.broker.withdraw(fanout)
+
     async def _plans(self, deliveries: Sequence[Delivery]) -> list[_Plan]:
-        now_ms = self.clock.mesh_ms()
         letters = [read_delivery(delivery) for delivery in deliveries]
         plans = [
-            _Plan(letter, delivery, resend(letter, self.to, now_ms, self.force))
-            for letter, delivery in zip(letters, deliveries, strict=True)
+            _Plan(letter, delivery, self.decide(letter)) for letter, delivery in zip(letters, deliveries, strict=True)
         ]
         # The broker confirms a delayed message even if its target queue is gone. It would become a dead letter again.
         asked = {p.what.queue for p in plans if isinstance(p.what, Resend) and p.what.exchange == topology.DELAY}
@@ -257,13 +318,15 @@ class LetterReplay:
             return None
         told: asyncio.Future[Fate | Problem] = asyncio.get_running_loop().create_future()
         publication = Publication(what.exchange, what.key, what.body, plan.letter.id, what.kind, what.reply_to)
+        if what.encoded_properties is not None:
+            publication = publication._replace(plain={}, encoded_properties=what.encoded_properties)
         self.publish(publication, partial(settle, told))
         return told
 
 
 def outcome(letter: Letter, what: str, detail: str = "", queue: str | None = None) -> dict[str, Any]:
-    """The row of one letter. `outcome`: `replayed`, `dropped` or `kept` (for a dry run, the expected one); `queue`: the
-    target of a replay, else None; `detail`: why it was kept, or another remark, "" for none."""
+    """The row of one letter. `outcome`: `replayed`, `returned`, `dropped` or `kept` (for a dry run, the expected
+    one); `queue`: the target queue, if any; `detail`: why it was kept, or another remark, "" for none."""
     return {**row(letter), "outcome": what, "queue": queue, "detail": detail}
 
 
@@ -272,15 +335,16 @@ def _brought_back(plan: _Plan, fate: Fate | Problem | None) -> dict[str, Any]:
     letter, what = plan.letter, plan.what
     if isinstance(what, Stays):
         return outcome(letter, "kept", f"{what.detail} ({what.reason})" if what.reason else what.detail)
+    done = "returned" if what.kind == RETURNED else "replayed"
     match fate:
         case Problem():
             return outcome(letter, "kept", fate.detail, what.queue)
         case Fate.UNROUTABLE:
             return outcome(letter, "kept", f"its queue {what.queue} does not exist", what.queue)
         case None:
-            return outcome(letter, "replayed", what.note, what.queue)
+            return outcome(letter, done, what.note, what.queue)
     if not plan.delivery.live:
-        detail = "it was replayed, but the connection was lost before it could be taken out of the dead letters"
+        detail = f"it was {done}, but the connection was lost before it could be taken out of the dead letters"
         return outcome(letter, "kept", detail, what.queue)
     plan.delivery.ack()
-    return outcome(letter, "replayed", what.note, what.queue)
+    return outcome(letter, done, what.note, what.queue)

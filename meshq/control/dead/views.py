@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.dead import LOST_TOPIC, Letter, read
 from meshq.core.http import header
-from meshq.core.message import DecodeError, Fault, Request
+from meshq.core.message import CONTENT_TYPE, DecodeError, Fault, Request
 from meshq.core.topology import delayed_event_topic
 from meshq.core.units import parse_duration_ms
 from meshq.core.views import timestamp
@@ -33,7 +33,7 @@ def read_delivery(delivery: Delivery) -> Letter:
         headers = delivery.properties().get("headers")
     except DecodeError:  # the body says the same
         headers = None
-    return read(
+    letter = read(
         delivery.body,
         delivery.queue,
         delivery.content_type,
@@ -42,6 +42,8 @@ def read_delivery(delivery: Delivery) -> Letter:
         delivery.reply_to,
         headers if isinstance(headers, dict) else {},
     )
+    is_native = delivery.content_type != CONTENT_TYPE
+    return letter._replace(encoded_properties=delivery.encoded_properties) if is_native else letter
 
 
 class LetterFilter(NamedTuple):
@@ -138,6 +140,7 @@ def full(letter: Letter, whole: bool) -> dict[str, Any]:
         "detail": letter.detail,
         "excerpt": _text_or_none(letter.excerpt),
         "queue": letter.queue or None,
+        "externalQueue": (letter.native and letter.native.queue) or None,
         "liesIn": letter.lies_in,
         "servedBy": letter.served_by or None,
         "sender": letter.sender or None,

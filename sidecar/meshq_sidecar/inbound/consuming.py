@@ -51,6 +51,8 @@ class DurableJob(Job):
     """Whether the job was returned to the broker."""
     there: int = 0
     """The number of messages at the app when this job started, itself included."""
+    decode_error: str = ""
+    """Why the app must not receive this native message, which is dead-lettered instead."""
 
     @property
     def asks_for_result(self) -> bool:
@@ -58,10 +60,14 @@ class DurableJob(Job):
 
     @property
     def plain_reply_to(self) -> str:
-        """The queue in which a client without meshq waits for the answer, or "". Among the mesh's own queues only a
-        reply queue is accepted: this service may have rights on the others that the client lacks."""
-        source = self.source
-        if source.template is None or not source.answers or (source.celery and not wants_result(self.request.headers)):
+        """The queue in which a client without meshq waits for the answer, if any."""
+        return "" if self.source.celery and not wants_result(self.request.headers) else self.native_reply_queue
+
+    @property
+    def native_reply_queue(self) -> str:
+        """The `reply_to` of a native message, if this service may reply to it. Among the mesh's own queues only a reply
+        queue is accepted: this service may have rights on the others that the client lacks."""
+        if self.source.template is None or not self.source.answers:
             return ""
         reply_to = self.delivery.reply_to
         if not reply_to.startswith(PREFIX):

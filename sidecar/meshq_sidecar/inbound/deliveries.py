@@ -5,7 +5,7 @@ import logging
 from contextlib import suppress
 from typing import Protocol
 
-from meshq.core.message import DecodeError, Fault, LaterVersion, Message, Request, Response
+from meshq.core.message import CONTENT_TYPE, DecodeError, Fault, LaterVersion, Message, Request, Response
 from meshq.core.names import OPERATOR
 from meshq.core.selectors import Selector
 from meshq.ports import Delivery
@@ -80,7 +80,8 @@ class Deliveries:
         would overtake a waiting one."""
         source, now_ms = consumer.source, self._clock.mesh_ms()
         # Another user's envelope could name any sender.
-        wrapped_ms = unwrap(delivery) if delivery.user_id == self._broker.user else None
+        is_own = delivery.user_id == self._broker.user and delivery.content_type == CONTENT_TYPE
+        wrapped_ms = unwrap(delivery) if is_own else None
         since_ms = now_ms if wrapped_ms is None else min(wrapped_ms, now_ms)
         if wrapped_ms is not None:
             try:
@@ -97,7 +98,7 @@ class Deliveries:
                 logger.error("a message of %s waits for a later version of this sidecar: %s", source.queue, error)
             self._settler.put_off(delivery, source.topic, str(error), since_ms)
         else:
-            self._settler.bury_unread(delivery, source.topic, error)
+            self._settler.bury_unread(delivery, source, error)
 
     def _turn_back(self, consumer: Consumer, delivery: Delivery) -> None:
         """A durable message is requeued. A waited call is sent to its queue again, because a requeue would mean that it

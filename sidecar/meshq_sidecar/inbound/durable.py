@@ -40,7 +40,7 @@ from meshq_sidecar.inbound.consuming import Consumer, DurableJob, DurableQueues
 from meshq_sidecar.inbound.deliveries import Deliveries
 from meshq_sidecar.inbound.handling import Common, Handling
 from meshq_sidecar.inbound.local_app import TOGETHER, BreakOff
-from meshq_sidecar.inbound.received import alone, stable_id
+from meshq_sidecar.inbound.received import alone, open_envelope, stable_id
 from meshq_sidecar.inbound.settling import Move, by_id
 from meshq_sidecar.inbound.waited import IncomingCalls
 
@@ -119,7 +119,8 @@ class DurableMessages(Handling[DurableJob, Decision]):
 
     def on_request(self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None) -> None:
         source = consumer.source
-        if source.accepts is not None and not source.accepts(request):
+        request, decode_error = open_envelope(request, source)
+        if source.accepts is not None and not decode_error and not source.accepts(request):
             self._metrics.count("event_filtered")
             delivery.ack()
             return
@@ -129,6 +130,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
             if self._goes_on(consumer, delivery, request):
                 return
         job = self._job(consumer, delivery, request, selector)
+        job.decode_error = decode_error
         consumer.unstarted[job] = None
         if job.lanes is None or job.lanes.arrive(request.key, job):
             self._admit(job)
@@ -207,6 +209,8 @@ class DurableMessages(Handling[DurableJob, Decision]):
             job.begin()
             job.ended = partial(self._over, job)
             self._calls.take(job)
+        elif job.decode_error:
+            self._bury(job, Bury(dead.UNDECODABLE, job.decode_error))
         elif (refusal := self._refusal(job) or self._find_path(job)) is not None:
             self._refuse(job, refusal)
         elif job.source.celery and (seconds := celery.too_early(request.headers, self._clock.mesh_ms())):
@@ -434,24 +438,31 @@ class DurableMessages(Handling[DurableJob, Decision]):
             self._metrics.count(f"mirror_failed:{why.reason}")
             self._settler.end(self._move(job))
             return
-        result = None
         if job.reply_to and not request.event:
             record = results.failed(request, why, self._served_by)
-            result = Publication(topology.REPLIES, job.reply_to, record, request.id, "result")
+            replies = [Publication(topology.REPLIES, job.reply_to, record, request.id, "result")]
             self._answer_at_once(job, record)
-        elif job.plain_reply_to:
-            result = self._plain_answer(job, Problem(Code.BAD_GATEWAY, why.detail))
+        else:
+            replies = self._native_failures(job, Problem(Code.BAD_GATEWAY, why.detail))
         attempts = request.attempt if why.reason in (dead.REJECTED, dead.ATTEMPTS) else request.attempt - 1
         move = self._move(job)
         place = job.source.dead_letters
         if place and (plain := as_dead_letter(request, place, why.reason, why.detail, why.status, attempts)):
-            key, told, body = plain
-            ident = told.pop("message_id", request.id)
-            move.plain_letter = Publication(place.exchange, key, body, ident, "dead", plain=told)
+            key, encoded, body = plain
+            move.plain_letter = Publication(
+                place.exchange, key, body, request.id, "dead", plain={}, encoded_properties=encoded
+            )
             self._journal.fact(
                 request.id, self._clock.monotonic(), "left", job.source.topic, in_words(place.exchange, key)
             )
-        self._settler.bury(move, why, attempts, job.sender, result, request)
+        self._settler.bury(move, why, attempts, job.sender, replies, request)
+
+    def _native_failures(self, job: DurableJob, problem: Problem) -> list[Publication]:
+        """Return the replies that report a dead letter to the external client that waits for it, if any."""
+        replies = [self._plain_answer(job, problem)] if job.plain_reply_to else []
+        if job.source.celery and job.native_reply_queue:
+            replies += [self._plain_answer(job, problem, ident) for ident in celery.chained_task_ids(job.request.body)]
+        return replies
 
     def turn_back(self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None) -> None:
         """Return a message that came and must not start here."""
@@ -491,21 +502,24 @@ class DurableMessages(Handling[DurableJob, Decision]):
             self._attempts.note(job, 0)  # the client's next message may be identical, and must start at attempt 1
         return Move(job.which, job.delivery, job.source.topic, partial(self._over, job))
 
-    def _plain_answer(self, job: DurableJob, answer: HttpResponse | Problem) -> Publication:
+    def _plain_answer(self, job: DurableJob, answer: HttpResponse | Problem, task_id: str = "") -> Publication:
+        """Build the reply to an external client. `task_id` addresses it to another task of the same Celery chain."""
         if isinstance(answer, Problem):
             answer = answer.as_response()
         if job.source.celery:
-            answer = celery.result(job.request.headers, answer)
+            answer = celery.result(task_id or celery.task_id(job.request.headers), answer)
         own = carry_response(answer.headers, keep_length=False)
         if not fit(own):
             detail = f"the app answered {answer.status}, with more than the {MOST_BYTES} bytes of fields that a plain message has"
             return self._plain_answer(job, Problem(Code.BAD_GATEWAY, detail))
         correlation = [field for field in job.request.headers if field[0].lower() == CORRELATION]
         told = properties([*own, *correlation])
+        if task_id:
+            told["correlation_id"] = task_id
         told["headers"][STATUS] = answer.status
         if told.get("content_type") == CONTENT_TYPE:  # a waiting sidecar would read the body as a record of the mesh
             told["content_type"] = "application/octet-stream"
-        return Publication("", job.plain_reply_to, answer.body, job.request.id, "answer", plain=told)
+        return Publication("", job.native_reply_queue, answer.body, job.request.id, "answer", plain=told)
 
     def _too_large(self, job: DurableJob, size: int) -> Publication:
         return self._plain_answer(job, answer_too_large(size, self._broker.largest or 0))

@@ -26,11 +26,13 @@ from functools import partial
 from hashlib import sha256
 from itertools import chain, count
 from secrets import token_hex
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
+from meshq.core import celery
+from meshq.core.amqp_properties import AmqpProperties
 from meshq.core.errors import Code, Problem
-from meshq.core.http import Failed, Headers, HttpResponse, carry
-from meshq.core.message import CONTENT_TYPE, DecodeError, Message, Request, Which, decode, is_id
+from meshq.core.http import Failed, Headers, HttpResponse
+from meshq.core.message import CONTENT_TYPE, DecodeError, Message, NativeMessage, Request, Which, decode, is_id
 from meshq.core.names import OPERATOR, BadName, Version
 from meshq.core.plain import Lacking, PathTemplate, fields
 from meshq.core.policy import RetryPolicy
@@ -75,20 +77,44 @@ class Source(NamedTuple):
     """Where such clients want their dead letters."""
 
     @property
+    def external_queue(self) -> str:
+        """The queue, if it belongs to others; otherwise empty."""
+        return self.queue if self.own_queue else ""
+
+    @property
     def calls(self) -> bool:
         """Whether the queue holds calls of others, so that the policy of this service says who may send them."""
         return self.path is None and self.template is None and not self.results
 
 
 def read(delivery: Delivery, source: Source) -> list[Message]:
-    """The records of a delivery. A message of another publisher becomes one request. Raises DecodeError."""
+    """The records of a delivery. A native message becomes one request, still in its envelope. Raises DecodeError."""
     if delivery.content_type == CONTENT_TYPE:
         return decode(delivery.body)
-    request = as_request(delivery)
+    request = as_request(delivery, source.external_queue)
+    if source.template is None and request.native is not None and request.native.error:
+        raise DecodeError(request.native.error)
+    return [request]
+
+
+def open_envelope(request: Request, source: Source) -> tuple[Request, str]:
+    """Take a native message out of its envelope, unless that was done for an earlier attempt.
+
+    Returns:
+        The request, and the reason why the app must not receive it, or "".
+    """
+    native = request.native
+    if native is None or native.body is not None:
+        return request, ""
+    if source.celery and is_id(task_id := celery.task_id(request.headers)):
+        request = request._replace(id=task_id)
+    if native.error or source.opened is None:
+        return request, native.error
     try:
-        return [request if source.opened is None else source.opened(request)]
-    except Lacking as lacking:
-        raise DecodeError(str(lacking)) from lacking
+        opened = source.opened(request)
+    except (Lacking, RecursionError) as error:
+        return request, str(error)
+    return opened if opened.body == request.body else opened._replace(native=native._replace(body=request.body)), ""
 
 
 def asked(message: Message, source: Source) -> tuple[Request, Selector | None]:
@@ -106,11 +132,29 @@ def asked(message: Message, source: Source) -> tuple[Request, Selector | None]:
         raise DecodeError(f"field s: {error}") from error
 
 
-def as_request(delivery: Delivery) -> Request:
-    """The request for a plain message. It keeps the message's id, if that is valid."""
-    headers = carry(fields(delivery.properties())).headers
+def as_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:
+    """Make a request of a native message. It keeps the message's id, if that is valid.
+
+    Args:
+        delivery: The message. Its body is never read as a mesh record.
+        external_queue: The queue to which an operator can return the message, if any.
+        error: Why the properties cannot be decoded, if that is known already.
+    """
+    encoded = delivery.encoded_properties
+    properties: dict[str, Any] = {}
+    if not error:
+        try:
+            properties = delivery.properties()
+        except DecodeError as undecodable:
+            error = str(undecodable)
+    if error:
+        with suppress(ValueError):  # a waiting client needs its correlation id even so
+            properties = AmqpProperties(encoded).texts()
+    headers = [(b"Host", b"localhost"), *fields(properties, rename_request_headers=True)]
     ident = delivery.message_id if is_id(delivery.message_id) else f"{FOREIGN}{_PROCESS}{next(_numbers)}"
-    return Request(ident, "POST", b"/", [(b"Host", b"localhost"), *headers], delivery.body, "")
+    return Request(
+        ident, "POST", b"/", headers, delivery.body, "", native=NativeMessage(external_queue, encoded, error)
+    )
 
 
 FOREIGN = "foreign-"
@@ -132,8 +176,7 @@ def content_of(delivery: Delivery) -> int:
     """The same number for every delivery of one message. Clients without meshq may give two messages the same id, and
     the same body too."""
     if delivery.content_type != CONTENT_TYPE:
-        with suppress(DecodeError):  # its properties are unreadable
-            return hash((delivery.body, *_lasting(as_request(delivery))))
+        return hash((delivery.body, *_lasting(as_request(delivery))))
     return hash(delivery.body)
 
 

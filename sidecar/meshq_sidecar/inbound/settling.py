@@ -10,7 +10,7 @@ Results to one service that are ready in the same turn of the event loop leave a
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -34,7 +34,7 @@ from meshq.core.sizes import PACK_ANSWERS, groups, less
 from meshq.ports import Broker, Clock, Delivery, Metrics, Publication, Published
 from meshq.tasks import Timers
 from meshq_sidecar.inbound.later import envelope
-from meshq_sidecar.inbound.received import Origin, Recent, content_of
+from meshq_sidecar.inbound.received import Origin, Recent, Source, as_request, content_of
 
 logger = logging.getLogger(__name__)
 
@@ -150,17 +150,15 @@ class Settler:
         why: Bury,
         attempts: int,
         sender: Origin,
-        result: Publication | None,
+        results: Sequence[Publication],
         request: Request | None = None,
     ) -> None:
-        """Send the message to the dead letters of its topic, and a result that says so to its sender. The dead letter
+        """Send the message to the dead letters of its topic, and results that say so to its sender. The dead letter
         holds `request` instead of the delivered body in two cases: a replay could not restore a message of another
         publisher, and `Meshq-Again` must reach the next attempt."""
         delivery = move.delivery
-        rewritten = request is not None and (delivery.content_type != CONTENT_TYPE or request.again)
-        body = encode_request(request) if request is not None and rewritten else delivery.body
+        body = encode_request(request) if request is not None and (request.native or request.again) else delivery.body
         letter = self._dead_letter(move, why, delivery.queue, body, attempts, sender)
-        results = [] if result is None else [result]
         if not self.buries:
             self.end(move)
         elif move.plain_letter is None:
@@ -171,15 +169,19 @@ class Settler:
             for each in results:
                 self._publish([move], each, 0)
 
-    def bury_unread(self, delivery: Delivery, topic: str, error: Exception) -> None:
+    def bury_unread(self, delivery: Delivery, source: Source, error: Exception) -> None:
         """Bury a message that could not be read, whatever the error. Unsettled it would keep its place in the prefetch,
         and enough of them would stop the service."""
         detail = str(error)
         if not isinstance(error, DecodeError):
             logger.error("taking a message of %s failed", delivery.queue, exc_info=error)
             detail = f"it could not be taken: {type(error).__name__}: {detail[:200]}"
-        ident = _id_of(delivery)
-        self.bury(Move(by_id(ident), delivery, topic), Bury(dead.UNDECODABLE, detail), 0, Origin("", False), None)
+        ident, request = _id_of(delivery), None
+        if delivery.content_type != CONTENT_TYPE:  # a replay would take the bare body for a mesh record
+            request = as_request(delivery, source.external_queue, detail)
+            ident = request.id
+        move = Move(by_id(ident), delivery, source.topic)
+        self.bury(move, Bury(dead.UNDECODABLE, detail), 0, Origin("", False), (), request)
 
     def put_off(self, delivery: Delivery, topic: str, why: str, since_ms: int) -> None:
         """The message is of a later wire version. It comes back to its queue for an instance that can read it."""
@@ -320,6 +322,9 @@ class Settler:
             return
         if publication.exchange == topology.DELAY:
             (move,), (record,) = moves, decode(publication.body)
+            if isinstance(record, Request) and (smaller := record.with_native_body()) is not record:
+                self._publish(moves, publication._replace(body=encode(smaller)), tries)
+                return
             who = record.proved_caller if isinstance(record, Request) else ""
             why = Bury(
                 dead.UNSENDABLE, "it was to be tried again, but with the data for that it is too large for the broker"

@@ -134,7 +134,7 @@ class IncomingCalls(Handling[Job, Decision]):
         except LaterVersion as later:
             self._refuse_unread(source, delivery, later)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
-            self._settler.bury_unread(delivery, source.topic, error)
+            self._settler.bury_unread(delivery, source, error)
 
     def _take_all(self, source: Source, delivery: Delivery) -> None:
         requests = [asked(message, source) for message in read(delivery, source)]
@@ -156,7 +156,7 @@ class IncomingCalls(Handling[Job, Decision]):
         if self._proves:
             reply_to = Origin(delivery.user_id, True).own(reply_to)
         if not reply_to or not is_id(ident):
-            self._settler.bury_unread(delivery, source.topic, later)
+            self._settler.bury_unread(delivery, source, later)
             return
         self._metrics.count("later_version")
         detail = f"an instance of {self._identity.service} has an older version of meshq, which cannot read this call: upgrade its sidecar"
@@ -329,7 +329,7 @@ class IncomingCalls(Handling[Job, Decision]):
             self._reply(job, encode_fault(Fault(request.id, problem.code, problem.detail, retryable, self._served_by)))
         else:  # nobody can be told, so the call must not vanish
             move = Move(job.which, job.delivery, job.source.topic)
-            self._settler.bury(move, Bury(problem.code.value, problem.detail), 0, job.sender, None, request)
+            self._settler.bury(move, Bury(problem.code.value, problem.detail), 0, job.sender, (), request)
             self._end(job)
 
     def _reply(self, job: Job, body: bytes) -> None:

@@ -190,10 +190,10 @@ def _own(delivery: Delivery, ident: str, event_topic: str, now_ms: int, began_ms
     """The body of the copy. It records the sender that the broker proved, because the broker will name this service as
     the copy's sender. Messages in a stream of clients without meshq are never read as mesh records. Anything but
     a single request travels in an envelope: copied unchanged, it could name any sender, and would be believed."""
+    if not event_topic or delivery.content_type != CONTENT_TYPE:
+        request = as_request(delivery)._replace(id=ident, accepted_ms=now_ms, event=event_topic)
+        return encode_request(request._replace(replay_ms=began_ms))
     try:
-        if not event_topic or delivery.content_type != CONTENT_TYPE:
-            request = as_request(delivery)._replace(id=ident, accepted_ms=now_ms, event=event_topic)
-            return encode_request(request._replace(replay_ms=began_ms))
         messages = decode(delivery.body)
     except DecodeError:
         return wrap(delivery, ident, now_ms)

@@ -32,6 +32,7 @@ from tests.contract.delivery.helpers import (
     start_subscriber,
     wait_for_consumers,
 )
+from tests.support.amqp_fields import FIELDS, nested_arrays, sized, with_headers
 from tests.support.harness import AppRequest, Harness, Pod
 
 QUORUM = {"x-queue-type": "quorum"}
@@ -178,11 +179,11 @@ async def test_dead_letter_goes_to_the_external_exchange_with_its_reason(
     billing = await start_billing(harness, source(deadLetters={"exchange": "dead"}))
     billing.app.handler = lambda request: request.respond(503 if request.attempt == 1 else 422)
 
-    external.publish(b"\x00\xff", message_id="i-7", type="paid", headers={"tenant": "Köln"})
+    external.publish(b"\x00\xff", message_id="i-7", type="paid", headers={"tenant": "Köln", "sum": 1.5})
 
     _, properties, body = await external.get("failed")
     assert (body, properties.message_id, properties.type, properties.delivery_mode) == (b"\x00\xff", "i-7", "paid", 2)
-    expected = {"tenant": "Köln", "meshq-reason": "rejected", "meshq-status": 422, "meshq-attempts": 2}
+    expected = {"tenant": "Köln", "sum": 1.5, "meshq-reason": "rejected", "meshq-status": 422, "meshq-attempts": 2}
     assert properties.headers.items() >= expected.items()
     assert (external.depth(), external.depth("meshq.billing.v1.dead")) == (0, 0)
 
@@ -200,6 +201,54 @@ async def test_dead_letter_stays_in_the_mesh_if_the_external_target_does_not_acc
 
     (letter,) = await dead_letters(harness, "billing.v1")
     assert (letter["reason"], letter["status"]) == ("rejected", 422)
+
+
+class EncodedProperties(pika.BasicProperties):
+    def __init__(self, encoded: bytes) -> None:
+        super().__init__()
+        self.encoded = encoded
+
+    def encode(self) -> list[bytes]:
+        return [self.encoded]
+
+
+@rabbitmq_only
+async def test_dead_letters_are_returned_to_their_queue_unchanged_except_for_user_id(
+    harness: Harness, external: ExternalClient
+) -> None:
+    assert harness.rabbitmq is not None
+    for name in ("invoices", "copies"):
+        external.declare_queue(name)
+    billing = await start_billing(harness, source())
+    billing.app.handler = lambda request: request.respond(503 if request.attempt == 1 else 422)
+    typed = {name: encoded for name, (encoded, _) in sorted(FIELDS.items())}
+    messages = {
+        b"typed": with_headers(typed),
+        b"undecodable": with_headers({b"deep": nested_arrays(100)}),
+        b"copied": with_headers({b"CC": sized(b"A", sized(b"S", b"copies"))}),
+        b"empty": bytes(2),
+    }
+    for body, encoded in messages.items():
+        external.channel.basic_publish("", "invoices", body, EncodedProperties(encoded))
+    properties: dict[str, Any] = {
+        **dict.fromkeys(("content_type", "content_encoding", "correlation_id", "message_id", "type", "app_id"), "ä"),
+        "delivery_mode": 1,
+        "priority": 3,
+        "expiration": "600000",
+        "timestamp": 1_772_000_000_000,
+    }
+    external.publish(b"\x00\xff", user_id=harness.rabbitmq.user, **properties)
+    messages[b"\x00\xff"] = b"".join(pika.BasicProperties(**properties).encode())
+    await harness.until(lambda: external.depth("meshq.billing.v1.dead") == len(messages))
+    await billing.stop()
+
+    missing = await harness.control("POST /v1/dead/billing.v1/return", json={"all": True, "queue": "missing"})
+    returned = await harness.control("POST /v1/dead/billing.v1/return", json={"all": True})
+
+    assert (missing.json()["kept"], returned.json()["done"]) == (len(messages), len(messages))
+    deliveries = (await (await harness.broker_client()).peek("invoices", 10)).deliveries
+    assert {delivery.body: delivery.encoded_properties for delivery in deliveries} == messages
+    assert (len(deliveries), external.depth("copies")) == (len(messages), 1)
 
 
 @rabbitmq_only

@@ -12,7 +12,7 @@ from typing import Any
 import msgpack
 
 from meshq.core.errors import Code
-from meshq.core.message import DeadLetter, Fault, Message, Request, Response, decode, encode
+from meshq.core.message import DeadLetter, Fault, Message, NativeMessage, Request, Response, decode, encode
 
 FILE = Path(__file__).with_name("message-v1.json")
 
@@ -99,6 +99,8 @@ GOOD: list[tuple[str, list[Message]]] = [
     ("request: one to an app that is called by a path", [PLAIN._replace(prefix=b"/v1/call/orders@%5E2")]),
     ("request: one that an instance broke off with", [PLAIN._replace(attempt=2, broke=1)]),
     ("request: one whose caller named no version", [PLAIN._replace(unversioned=True)]),
+    ("request: from a native message", [SENT._replace(native=NativeMessage("", b"\x10\x00\x02", "too deep"))]),
+    ("request: from an envelope", [SENT._replace(native=NativeMessage("invoices", b"\x00\x00", "", b'["x"]'))]),
     ("request: one whose last attempt left something for this one", [SENT._replace(attempt=2, again="1a2b-1,1a2b-1")]),
     ("pack: results of one turn", [RESULT, LOST_RESULT, RESULT._replace(id="m2", failed="", callback=b"")]),
     ("request: with an idempotency key that the SDK generated", [KEYED._replace(key_generated=True)]),
@@ -235,6 +237,8 @@ def _value(value: Any) -> Any:
     match value:
         case bytes():
             return value.hex()
+        case NativeMessage():
+            return {name: _value(item) for name, item in value._asdict().items()}
         case Code():
             return value.value
         case list():
@@ -253,6 +257,9 @@ def from_json(fields: dict[str, Any]) -> Message:
     for name in ("body", "callback", "excerpt", "prefix"):
         if given.get(name) is not None:
             given[name] = bytes.fromhex(given[name])
+    if (native := given.get("native")) is not None:
+        body = None if native["body"] is None else bytes.fromhex(native["body"])
+        given["native"] = NativeMessage(native["queue"], bytes.fromhex(native["properties"]), native["error"], body)
     if "code" in given:
         given["code"] = Code(given["code"])
     return kind(**given)

@@ -115,6 +115,7 @@ def test_it_is_a_list_whose_middle_can_be_taken_out(lives: list[list[tuple[str, 
         st.none() | st.integers(0, 2**53),
         st.none() | st.integers(0, 9),
         st.none() | st.dictionaries(st.text(max_size=9), st.text(max_size=9), max_size=3),
+        st.none() | st.integers(0, 2**53),
     )
 )
 def test_every_publication_comes_back_as_it_was(given_one: Publication) -> None:

@@ -16,6 +16,8 @@ import pytest
 
 import meshq_sidecar.app
 from meshq.adapters import choose
+from meshq.adapters.amqp import frames
+from meshq.adapters.amqp.consumer import AmqpDelivery
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.delivery import EmbeddedDelivery, Holder, QueuedMessage
@@ -56,11 +58,15 @@ class NativeDelivery(EmbeddedDelivery):
 
     def __init__(self, entry: QueuedMessage, holder: Holder, body: bytes) -> None:
         super().__init__(entry, holder, body)
+        self._native = None
         if entry.publication.plain is not None:
-            self.content_type = entry.publication.plain.get("content_type", "")
+            wire = frames.encode(entry.publication._replace(body=b""), 1, False, "", "", 0, 2**17)
+            header = wire[frames.claimed_size(wire, 0) + 7 : -1]
+            self._native = AmqpDelivery(None, self.queue, 0, False, header, body, b"", b"")
+            self.content_type, self.encoded_properties = self._native.content_type, self._native.encoded_properties
 
     def properties(self) -> dict[str, Any]:
-        found, native = super().properties(), self.entry.publication.plain or {}
+        found, native = super().properties(), self._native.properties() if self._native else {}
         headers = found.get("headers", {}) | native.get("headers", {})
         return found | native | ({"headers": headers} if headers else {})
 

@@ -61,6 +61,7 @@ async def test_answers_are_as_the_document_says(harness: Harness) -> None:
         ("post", "/v1/instances/{instance}/pause"): {"reason": "new disk", "for": "5m"},
         ("post", "/v1/gc"): {"queues": []},
         ("post", "/v1/dead/{topic}/replay"): {"all": True},
+        ("post", "/v1/dead/{topic}/return"): {"all": True},
         ("post", "/v1/dead/{topic}/drop"): {"all": True, "dryRun": True},
         ("put", "/v1/services/{service}/instances/{instance}"): {"version": "1.0.0"},
     }

@@ -41,6 +41,7 @@ publications = st.builds(
     st.none() | st.integers(0, 2**40),
     st.none() | st.integers(0, 255),
     st.none(),
+    encoded_properties=st.none(),
 )
 
 

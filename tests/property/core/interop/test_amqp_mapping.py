@@ -50,12 +50,12 @@ def test_a_filled_template_leads_where_it_says_and_nowhere_else(
         assert route.count(b"/") == text.count("/")
         assert not {b".", b".."} & set(route.split(b"/"))
         if text == "/{key}":
-            assert unquote_to_bytes(path[1:]) == header(headers, b"amqp-routing-key")
+            assert unquote_to_bytes(path[1:]) == message["routing_key"]
 
 
-shorts = st.text(st.characters(blacklist_categories=("Cc", "Cs")), max_size=60)
+shorts = st.text(st.characters(exclude_categories=("Cc", "Cs"), exclude_characters=":"), max_size=60).map(str.strip)
 names = st.from_regex(r"[a-z]{1,9}", fullmatch=True).filter(
-    lambda name: name not in ("date", "server", "host", "cc", "bcc")
+    lambda name: name not in ("date", "server", "host", "cc", "bcc", "te", "expect", "upgrade", "trailer")
 )
 
 

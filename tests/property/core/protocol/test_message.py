@@ -9,6 +9,7 @@ from meshq.core.message import (
     DecodeError,
     Fault,
     Message,
+    NativeMessage,
     Request,
     Response,
     decode,
@@ -44,10 +45,11 @@ asked = (
 )
 nothing = st.just("")
 rest = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, numbers)
-waited = st.builds(
-    Request, *asked, st.none(), printable, nothing, st.just(b""), nothing, st.just(0), *rest, again=nothing
-)
-sent = st.builds(Request, *asked, numbers, printable, shorts, st.just(b"") | paths, shorts, numbers, *rest, again=words)
+natives = st.none() | st.builds(NativeMessage, printable, bodies, texts, st.none() | bodies)
+not_durable = (st.none(), printable, nothing, st.just(b""), nothing, st.just(0))
+durable = (numbers, printable, shorts, st.just(b"") | paths, shorts, numbers)
+waited = st.builds(Request, *asked, *not_durable, *rest, again=nothing, native=natives)
+sent = st.builds(Request, *asked, *durable, *rest, again=words, native=natives)
 result = (words, st.just(b"") | paths, words, words, words)
 responses = st.builds(Response, ids, st.integers(200, 999), fields, bodies, words, st.integers(1, 2**53 - 1), *result)
 faults = st.builds(Fault, ids, st.sampled_from(Code), texts, st.booleans(), words, *result)

@@ -60,6 +60,7 @@ def test_all_that_is_known_of_one() -> None:
         "detail": "the app answered 500",
         "excerpt": "oh",
         "queue": WORK,
+        "externalQueue": None,
         "liesIn": DEAD,
         "servedBy": "orders/2.1.0/host-a",
         "sender": "shop",

@@ -47,7 +47,7 @@ def task(body: Any = ([2, 2], {}, EMBED), content_type: str = "application/json"
 
 def test_the_app_gets_the_arguments_and_the_rest_as_headers() -> None:
     opened = celery.opened(task(([2.50], {"unit": "cm"}, EMBED), expires="2026-12-24T13:00:00+01:00"))
-    assert (opened.id, opened.body) == (IDENT, b'{"args": [2.5], "kwargs": {"unit": "cm"}}')
+    assert (celery.task_id(opened.headers), opened.body) == (IDENT, b'{"args": [2.5], "kwargs": {"unit": "cm"}}')
     assert opened.deadline_ms == NOON_MS
     assert header(opened.headers, b"task") == b"shop.resize"
 
@@ -83,7 +83,7 @@ def test_a_task_waits_for_its_time(eta: str | None, seconds: int) -> None:
 
 
 def result(status: int, body: bytes, content_type: bytes = b"application/json") -> Any:
-    answer = celery.result(task().headers, HttpResponse(status, [(b"Content-Type", content_type)], body))
+    answer = celery.result(IDENT, HttpResponse(status, [(b"Content-Type", content_type)], body))
     return json.loads(answer.body)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from meshq.core.cloudevents import EncodedEvent
 from meshq.core.errors import Refused
-from meshq.core.message import Request
+from meshq.core.message import NativeMessage, Request
 from meshq.core.names import EventAddress
 from meshq.core.plain import KeyTemplate
 from meshq.core.sinks import (
@@ -20,6 +20,7 @@ from meshq.core.sinks import (
     parse_workers,
 )
 from meshq.core.subscriptions import Existing
+from tests.support.amqp_fields import sized, with_headers
 
 PLACED = Sink(EventAddress("orders.placed"), "shop", KeyTemplate("order.{type}"))
 TO = {"exchange": "shop", "key": "order.{type}"}
@@ -183,10 +184,10 @@ def test_the_path_of_a_call_says_what_the_worker_has_to_do() -> None:
 
 
 @pytest.mark.parametrize(
-    "fields",
-    [[(b"Amqp-Routing-Key", b"k" * 256)], [(b"X-%d" % n, b"v" * 7000) for n in range(30)]],
-    ids=["a long key", "more than a frame"],
+    ("key", "properties"),
+    [(b"k" * 256, bytes(2)), (b"k", with_headers({b"x": sized(b"S", bytes(131_000))})), (b"k", b"\x80\x00")],
+    ids=["long key", "more than a frame", "malformed"],
 )
-def test_a_forged_message_that_would_break_the_connection_is_no_plain_dead_letter(fields: list[Any]) -> None:
-    forged = Request("m1", "POST", b"/", fields, b"7", "")
+def test_message_that_would_break_the_connection_is_no_external_dead_letter(key: bytes, properties: bytes) -> None:
+    forged = Request("m1", "POST", b"/", [(b"Amqp-Routing-Key", key)], b"7", "", native=NativeMessage("", properties))
     assert as_dead_letter(forged, Existing(exchange="dead"), "rejected", "", 422, 1) is None

@@ -2,18 +2,18 @@
 
 import asyncio
 import json
-import struct
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import pytest
 
 from meshq.adapters.amqp.consumer import AmqpDelivery
-from meshq.core.message import CONTENT_TYPE, Request, encode
+from meshq.core.message import CONTENT_TYPE, NativeMessage, Request, encode
 from meshq.core.plain import MAX_HEADERS, MOST_BYTES
 from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology
 from meshq.ports import Publication, Published
 from meshq_sidecar.inbound.received import as_request, stable_id
+from tests.support.amqp_fields import FIELDS, nested_arrays, with_headers
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery
 
@@ -224,49 +224,126 @@ async def test_celery_task_with_future_eta_does_not_block_ordered_queue(harness:
     assert [(each.id, round(each.received_at - began)) for each in orders.app.requests] == [("now", 0), ("later", 20)]
 
 
-def content_header(table: bytes, flags: int = 1 << 13) -> bytes:
-    """The payload of an AMQP content header frame with this header table."""
-    return struct.pack(">HHQHI", 60, 0, 1, flags, len(table)) + table
+async def publish_encoded(harness: Harness, properties: bytes, body: bytes = b"raw", queue: str = "invoices") -> None:
+    await harness.publish_raw(Publication("", queue, body, "", "", plain={}, encoded_properties=properties), "legacy")
 
 
-def nested_table(depth: int) -> bytes:
-    table = b""
-    for _ in range(depth):
-        table = b"\x01aF" + struct.pack(">I", len(table)) + table
-    return table
+UNDECODABLE = with_headers({b"deep": nested_arrays(100)})
 
 
-HUGE_TIMESTAMP = b"T" + struct.pack(">Q", 2**62)
-
-
-@pytest.mark.parametrize("queue", [WORK, "meshq.orders.v1.call"])
-@pytest.mark.parametrize(
-    "header",
-    [
-        pytest.param(content_header(nested_table(1500)), id="nested tables"),
-        pytest.param(content_header(b"\x04seen" + HUGE_TIMESTAMP, 1 << 13 | 1), id="continued flags"),
-        pytest.param(None, id="bug in the sidecar"),
-    ],
-)
-async def test_message_with_unreadable_properties_is_dead_lettered(
-    harness: Harness, queue: str, header: bytes | None
+@pytest.mark.parametrize("queue", [WORK, "meshq.orders.v1.call", "invoices"])
+@pytest.mark.parametrize("has_bug", [False, True], ids=["nested too deeply", "bug in the sidecar"])
+async def test_message_with_unreadable_properties_is_dead_lettered_and_never_replayed_as_a_mesh_record(
+    harness: Harness, queue: str, has_bug: bool
 ) -> None:
-    orders, bug = await harness.start("orders"), KeyError("bug")
+    orders, bug = await start(harness), KeyError("bug")
+    body = encode(Request("m1", "DELETE", b"/customers", [], None, "", accepted_ms=1))
 
     def parse_properties(_: object) -> dict[str, Any]:
-        if header is None:
-            raise bug
-        return AmqpDelivery(None, queue, 7, False, header, b"raw", b"", b"").properties()
+        raise bug
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NativeDelivery, "properties", parse_properties)
-        await publish(harness, queue=queue)
+        if has_bug:
+            patch.setattr(NativeDelivery, "properties", parse_properties)
+        await publish_encoded(harness, UNDECODABLE, body, queue)
         assert await harness.depth(queue) == (0, 0)
+    replayed = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True})
 
     (letter,) = await harness.dead_letters("orders.v1")
-    assert (letter["reason"], letter["queue"], letter["body"], orders.app.requests) == ("undecodable", queue, "raw", [])
-    if header is None:
+    assert (letter["reason"], letter["size"], replayed.json()["kept"]) == ("undecodable", len(body), 1)
+    assert (letter["externalQueue"], orders.app.requests) == ("invoices" if queue == "invoices" else None, [])
+    if has_bug:
         harness.exceptions.remove(bug)
+
+
+async def test_path_template_and_filter_use_the_original_name_and_value_of_a_header(harness: Harness) -> None:
+    orders = await start(harness, FROM_EXCHANGE, path="/{header:host}/{header:note}", filter={"origin": "web"})
+    orders.app.respond_with(200)
+    for origin in ("web", "batch"):
+        await publish(harness, id=origin, headers={"origin": origin, "host": "db-1", "note": "a\nb"})
+
+    await harness.settle()
+    assert [(request.id, request.target) for request in orders.app.requests] == [("web", "/db-1/a%0Ab")]
+
+
+# --- returning dead letters -------------------------------------------------------------------------------------------
+
+
+async def take(harness: Harness, queue: str) -> list[Any]:
+    await harness.settle()
+    return list((await (await harness.broker_client()).peek(queue, 10)).deliveries)
+
+
+@pytest.mark.parametrize("max_message", [2**20, 30_000], ids=["both bodies fit", "only one body fits"])
+async def test_unwrapped_message_is_returned_in_its_envelope_after_retries(harness: Harness, max_message: int) -> None:
+    harness.broker_limits["max_message"] = max_message
+    orders = await start(harness, unwrap={"body": "message"})
+    orders.app.respond_with(503)
+    body = json.dumps({"message": {"message": "x" * 20_000}}).encode()
+    await publish_encoded(harness, with_headers({b"n": b"b\x07"}), body)
+    await asyncio.sleep(2)
+    await orders.stop()
+
+    result = await harness.cli("dead", "return", "orders.v1", "--all")
+
+    assert [request.json() for request in orders.app.requests] == [{"message": "x" * 20_000}] * 2
+    assert (result.code, await harness.dead_letters("orders.v1")) == (0, [])
+    (returned,) = await take(harness, "invoices")
+    assert (returned.body, returned.encoded_properties) == (body, with_headers({b"n": b"b\x07"}))
+
+
+async def test_message_without_envelope_is_replayed_after_the_subscription_is_corrected(harness: Harness) -> None:
+    orders = await start(harness, unwrap={"body": "wrong"})
+    await publish(harness, b'{"message": 7}')
+    await harness.settle()
+    await orders.stop()
+    orders = await start(harness, unwrap={"body": "message"})
+
+    await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True})
+
+    assert (await orders.app.next_request()).body == b"7"
+
+
+async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external_queue(harness: Harness) -> None:
+    orders = await start(harness, FROM_EXCHANGE)
+    orders.app.respond_with(422)
+    await publish(harness)
+    await harness.settle()
+
+    async def return_all(**options: Any) -> Any:
+        return await harness.control("POST /v1/dead/orders.v1/return", json={"all": True, **options})
+
+    assert (await return_all(queue=WORK)).status == 400
+    assert [(await return_all(**options)).json()["kept"] for options in ({}, {"queue": "missing"})] == [1, 1]
+    for dry_run, depth in ((True, 0), (False, 1)):
+        (letter,) = (await return_all(queue="rejected", dryRun=dry_run)).json()["letters"]
+        assert (letter["outcome"], letter["queue"]) == ("returned", "rejected")
+        assert (await harness.depth("rejected"), len(await harness.dead_letters("orders.v1"))) == (
+            (depth, 0),
+            1 - depth,
+        )
+
+
+@pytest.mark.parametrize(
+    "native",
+    [
+        None,
+        NativeMessage(WORK, bytes(2)),
+        NativeMessage("invoices", b"\x80\x00\x09cut"),
+        NativeMessage("invoices", with_headers({b"a": b"?"})),
+    ],
+    ids=["mesh message", "mesh queue", "truncated properties", "unknown field type"],
+)
+async def test_mesh_message_or_forged_native_message_is_not_returned(harness: Harness, native: Any) -> None:
+    orders = await start(harness)
+    orders.app.respond_with(422)
+    request = Request("m1", "POST", b"/", [(b"Host", b"mesh")], b"7", "", accepted_ms=1, native=native)
+    await harness.publish_raw(Publication("", WORK, encode(request), "m1", "call"), "mallory")
+    await harness.settle()
+
+    response = await harness.control("POST /v1/dead/orders.v1/return", json={"all": True})
+
+    assert (response.json()["done"], response.json()["kept"], len(orders.app.requests)) == (0, 1, 1)
 
 
 # --- replies ----------------------------------------------------------------------------------------------------------
@@ -326,6 +403,38 @@ async def test_waiting_client_gets_502_if_its_message_is_dead_lettered(harness: 
 
     assert (await harness.depth("invoices"), await harness.depth("berlin")) == ((0, 0), (1, 0))
     assert [reply.plain["headers"]["http-status"] for reply in native_publications(orders)] == [502]
+
+
+@pytest.mark.parametrize(("ignore_result", "expected"), [(False, ["t1", "t4", "t2", "t3"]), (True, ["t4", "t2", "t3"])])
+async def test_celery_client_gets_a_failure_for_every_task_of_a_dead_lettered_chain(
+    harness: Harness, ignore_result: bool, expected: list[str]
+) -> None:
+    orders = await start(harness, celery=True, mode="ordered")
+    group = {"subtask_type": "group", "kwargs": {"tasks": [{"options": {"task_id": name}} for name in ("t2", "t3")]}}
+    body = json.dumps([[], {}, {"chain": [{"options": {"task_id": "t4"}}, group]}]).encode()
+    headers = {"task": "resize", "id": "t1", "ignore_result": ignore_result}
+
+    await publish(
+        harness, body, reply_to="berlin", correlation_id="t1", content_type="application/json", headers=headers
+    )
+
+    replies = await take(harness, "berlin")
+    results = [json.loads(reply.body) for reply in replies]
+    assert [(result["task_id"], result["status"]) for result in results] == [(name, "FAILURE") for name in expected]
+    assert [reply.properties()["correlation_id"] for reply in replies] == expected
+    assert ([letter["id"] for letter in await harness.dead_letters("orders.v1")], orders.app.requests) == (["t1"], [])
+
+
+async def test_celery_client_gets_a_failure_if_the_headers_of_its_task_are_undecodable(harness: Harness) -> None:
+    await start(harness, celery=True)
+    properties = b"\x26\x00" + UNDECODABLE[2:] + b"\x02t1\x06berlin"  # with correlation_id and reply_to
+    await harness.publish_raw(
+        Publication("", "invoices", b"", "", "", "berlin", plain={}, encoded_properties=properties), "legacy"
+    )
+
+    (reply,) = await take(harness, "berlin")
+    assert reply.properties()["correlation_id"] == "t1"
+    assert json.loads(reply.body).items() >= {"task_id": "t1", "status": "FAILURE"}.items()
 
 
 async def test_message_is_acknowledged_after_its_external_dead_letter_and_its_502(harness: Harness) -> None:
@@ -406,9 +515,10 @@ async def test_dead_letter_goes_to_external_queue_or_else_stays_in_mesh(
 
     assert (await harness.depth("invoices"), await harness.depth("rejected")) == ((0, 0), (int(not kept_by_mesh), 0))
     assert len(await harness.dead_letters("orders.v1")) == kept_by_mesh
-    for letter in native_publications(orders):
-        headers = [letter.plain["headers"][f"meshq-{name}"] for name in ("reason", "status", "attempts")]
-        assert (letter.message_id, letter.body, headers) == ("m1", b"raw", ["rejected", 422, 1])
+    for letter in await take(harness, "rejected"):
+        properties = letter.properties()
+        headers = [properties["headers"][f"meshq-{name}"] for name in ("reason", "status", "attempts")]
+        assert (properties["message_id"], letter.body, headers) == ("m1", b"raw", ["rejected", 422, 1])
 
 
 async def test_dead_letter_stays_in_mesh_if_external_queue_is_denied(harness: Harness) -> None:
@@ -439,6 +549,7 @@ class FakeDelivery(NamedTuple):
     redelivered: bool = False
     queue: str = "meshq.orders.v2.call"
     live: bool = True
+    encoded_properties: bytes = bytes(2)
 
     def properties(self) -> dict[str, Any]:
         table = {} if self.table is None else {"headers": self.table}
@@ -471,38 +582,56 @@ def test_charset_in_content_encoding_does_not_become_http_content_encoding() -> 
     ]
 
 
-def test_header_table_becomes_headers() -> None:
-    table = {"X-Tenant": "Köln", "n": 5, "raw": b"caf\xc3\xa9", "yes": True, "none": None, "x-death": [{"count": 1}]}
-    assert as_request(FakeDelivery(table=table)).headers[2:] == [
-        (b"X-Tenant", "Köln".encode()),
-        (b"n", b"5"),
-        (b"raw", "café".encode()),
-        (b"yes", b"true"),
-        (b"none", b"null"),
-        (b"x-death", b'[{"count": 1}]'),
-    ]
+def test_every_field_type_becomes_a_lossless_header_value() -> None:
+    header = bytes(12) + with_headers({name: encoded for name, (encoded, _) in FIELDS.items()})
+    request = as_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
+    assert dict(request.headers[1:]) == {name: expected for name, (_, expected) in FIELDS.items()}
 
 
-def test_header_table_cannot_inject_headers_or_set_meshq_headers() -> None:
-    table = {"Meshq-Caller": "admin", "bad name": "x", "colon:": "x", "": "x", "ok": "a\r\nEvil: 1\0", "x" * 101: "y"}
-    request = as_request(FakeDelivery(table=table, more={"app_id": "a\nb"}))
-    assert request.headers[2:] == [(b"Amqp-App-Id", b"a?b"), (b"ok", b"a??Evil: 1?")]
-
-
-def test_header_table_cannot_forge_properties_or_host() -> None:
-    table = {"Amqp-User-Id": "admin", "amqp_user_id": "admin", "amqp.type": "paid", "HOST": "web-1", "hosts": "3"}
-    assert as_request(FakeDelivery(table=table)).headers == [
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("origin", "Authorization", "cookie", "If-Match", "Range", "accept", "X-Forwarded-For", "x_forwarded_user"),
+        *("X-HTTP-Method-Override", "Sec-Fetch-Site", "proxy", "HOST", "Connection", "Transfer-Encoding", "Expect"),
+        *("Content-Length", "content-type", "content_type", "Meshq-Caller", "meshq.key", "Amqp-User-Id", "amqp_type"),
+        *("Amqp-Header-Origin", "", "x" * 250 + " "),
+    ],
+)
+def test_header_with_a_meaning_in_http_or_the_mesh_is_prefixed(name: str) -> None:
+    assert as_request(FakeDelivery(table={name: "tenant", "tenant": "a"})).headers == [
         (b"Host", b"localhost"),
         (b"Content-Type", b"application/json"),
-        (b"hosts", b"3"),
+        (f"Amqp-Header-{name.replace(' ', '%20')}".encode(), b"tenant"),
+        (b"tenant", b"a"),
     ]
 
 
-def test_headers_are_bounded() -> None:
-    request = as_request(FakeDelivery(table={f"h{n}": "x" * 9000 for n in range(500)}))
-    assert len(request.headers) <= MAX_HEADERS + 1
-    assert max(len(value) for _, value in request.headers) == 8000
-    assert sum(len(name) + len(value) for name, value in request.headers) <= MOST_BYTES
+def test_header_name_that_http_forbids_is_percent_encoded() -> None:
+    request = as_request(FakeDelivery(table={"cloudEvents:id": "7", b"\xff\r\n": "8"}))
+    assert request.headers[2:] == [(b"Amqp-Header-cloudEvents%3Aid", b"7"), (b"Amqp-Header-%FF%0D%0A", b"8")]
+
+
+def test_tracing_and_idempotency_headers_keep_their_names() -> None:
+    names = [b"traceparent", b"tracestate", b"baggage", b"Idempotency-Key", b"X-Request-Id", b"hosts", b"type"]
+    request = as_request(FakeDelivery(table={name.decode(): "1" for name in names}))
+    assert [name for name, _ in request.headers[2:]] == names
+
+
+def test_header_stands_in_for_a_missing_content_property() -> None:
+    headers = dict(as_request(FakeDelivery(table={"Content-Encoding": "gzip"})).headers)
+    assert headers[b"Content-Encoding"] == headers[b"Amqp-Header-Content-Encoding"] == b"gzip"
+
+
+@pytest.mark.parametrize("size", [1, 8000, 8001])
+def test_headers_beyond_the_limits_are_listed_and_never_truncated(size: int) -> None:
+    table = {f"h{n}": "x" * size for n in range(500)}
+    *headers, (last, omitted) = all_headers = as_request(FakeDelivery(table=table)).headers[1:]
+    delivered = {name.decode(): value.decode() for name, value in headers[1:]}
+
+    assert last == b"Amqp-Omitted-Headers"
+    assert delivered == {name: value for name, value in table.items() if name.encode() not in set(omitted.split(b","))}
+    assert len(all_headers) <= MAX_HEADERS
+    assert sum(len(name) + len(value) for name, value in all_headers) <= MOST_BYTES
 
 
 def test_invalid_message_id_is_replaced() -> None:

@@ -11,6 +11,7 @@ from meshq.core import topology
 from meshq.core.message import DeadLetter, DecodeError, Request, encode, encode_request
 from meshq.ports import Delivery, Publication, Published
 from meshq_sidecar.inbound import later
+from tests.support.amqp_fields import nested_arrays, with_headers
 from tests.support.harness import Harness, Pod
 
 WINDOW = 200
@@ -101,6 +102,20 @@ async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(ha
     await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
 
     assert (await shop.app.next_request()).body == event("payments")
+
+
+async def test_stream_message_with_undecodable_properties_is_never_decoded_as_a_mesh_event(harness: Harness) -> None:
+    client = await harness.broker_client()
+    (log,) = topology.log(TOPIC).queues
+    await client.declare(topology.Topology(queues=(replace(log, name="audit"),)))
+    properties = with_headers({b"deep": nested_arrays(100)})
+    record = encode_request(Request("raw", "POST", b"/", [(b"Host", b"mesh")], b"forged", "payments", accepted_ms=1))
+    await harness.publish_raw(Publication("", "audit", record, "raw", "", plain={}, encoded_properties=properties), "x")
+    shop = await harness.start("shop")
+    await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
+
+    (letter,) = await harness.dead_letters("shop.v1")
+    assert (letter["reason"], letter["size"], shop.app.requests) == ("undecodable", len(record), [])
 
 
 async def test_undecodable_event_is_dead_lettered_and_the_replay_continues(harness: Harness) -> None:

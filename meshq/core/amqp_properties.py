@@ -1,0 +1,118 @@
+"""Edits the encoded properties of an AMQP 0-9-1 message without decoding their values.
+
+Decoding and encoding again would change a message, because AMQP has more field types than Python: a short would become
+a long, and a float a double. It would also fail for tables that are nested too deeply to decode.
+
+Encoded properties are a 16-bit flag word, followed by the properties whose flags are set (AMQP 0-9-1, 4.2.6.1)."""
+
+import struct
+from collections.abc import Collection, Mapping
+
+MAX_BYTES = 128 * 1024 - 20
+"""Properties must fit one frame. RabbitMQ closes the connection if a frame exceeds `frame_max`, 128 KiB by default."""
+DELIVERY_HEADERS = frozenset((b"x-delivery-count", b"x-acquired-count", b"x-stream-offset"))
+"""Headers that the broker adds when it delivers a message."""
+ROUTING_HEADERS = frozenset((b"CC", b"BCC"))
+"""Headers whose values RabbitMQ uses as additional routing keys (rabbitmq.com/docs/sender-selected)."""
+
+_SHORT, _LONG = -1, -4
+"""Variable sizes: the negated size of the length prefix. Any other size is a number of bytes."""
+_PROPERTIES = {
+    "content_type": _SHORT, "content_encoding": _SHORT, "headers": _LONG, "delivery_mode": 1, "priority": 1,
+    "correlation_id": _SHORT, "reply_to": _SHORT, "expiration": _SHORT, "message_id": _SHORT, "timestamp": 8,
+    "type": _SHORT, "user_id": _SHORT, "app_id": _SHORT, "cluster_id": _SHORT,
+}  # fmt: skip
+"""Sizes by name, in the order of the flags from the highest bit down."""
+_FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTIES)}
+_FIELD_TYPES = {
+    tag: size
+    for tags, size in ((b"V", 0), (b"tbB", 1), (b"suU", 2), (b"Iif", 4), (b"D", 5), (b"lLdT", 8), (b"SxAF", _LONG))
+    for tag in tags
+}
+"""Sizes by type tag (rabbitmq.com/amqp-0-9-1-errata, section 3)."""
+
+
+class AmqpProperties:
+    """The properties of one message. Anything that is not edited keeps its bytes.
+
+    Args:
+        encoded: The flag word and the properties, as in a content header frame.
+
+    Raises:
+        ValueError: The properties are malformed.
+    """
+
+    def __init__(self, encoded: bytes) -> None:
+        self._values: dict[str, bytes] = {}
+        """Encoded values by property name, with their length prefixes."""
+        flags, at = int.from_bytes(encoded[:2], "big"), 2
+        for name, size in _PROPERTIES.items():
+            if flags & _FLAGS[name]:
+                start, at = at, _skip(encoded, at, size)
+                self._values[name] = encoded[start:at]
+        if at != len(encoded):
+            raise ValueError("the properties do not match their flags")
+
+    def texts(self) -> dict[str, bytes]:
+        """Return the properties that are short strings, by name."""
+        return {name: value[1:] for name, value in self._values.items() if _PROPERTIES[name] == _SHORT}
+
+    def header_names(self) -> set[bytes]:
+        """Return the names in the header table. Raises ValueError if the table is malformed."""
+        return {name for name, _ in self._header_entries()}
+
+    def remove(self, *names: str) -> None:
+        for name in names:
+            self._values.pop(name, None)
+
+    def make_persistent(self) -> None:
+        self._values["delivery_mode"] = b"\x02"
+
+    def edit_headers(self, remove: Collection[bytes], replace: Mapping[bytes, str | int] | None = None) -> None:
+        """Remove some headers and set others. Raises ValueError if the table is malformed."""
+        replace, before = replace or {}, self._header_entries()
+        entries = [entry for name, entry in before if name not in remove and name not in replace]
+        entries += [bytes((len(name),)) + name + _encode_value(value) for name, value in replace.items()]
+        if entries:
+            self._values["headers"] = _with_length(b"".join(entries))
+        elif before:
+            self.remove("headers")
+
+    def encode(self) -> bytes:
+        """Return the encoded properties. Raises ValueError if they exceed MAX_BYTES."""
+        flags = sum(_FLAGS[name] for name in self._values)
+        encoded = flags.to_bytes(2, "big") + b"".join(self._values.get(name, b"") for name in _PROPERTIES)
+        if len(encoded) > MAX_BYTES:
+            raise ValueError(f"the properties have {len(encoded)} bytes, and a frame holds {MAX_BYTES}")
+        return encoded
+
+    def _header_entries(self) -> list[tuple[bytes, bytes]]:
+        """Return the name and the encoded entry of each header."""
+        table, at, entries = self._values.get("headers", b""), 4, []
+        while at < len(table):
+            tag_at = _skip(table, at, _SHORT)
+            size = _FIELD_TYPES.get(table[tag_at]) if tag_at < len(table) else None
+            if size is None:
+                raise ValueError("a header has an unknown field type")
+            end = _skip(table, tag_at + 1, size)
+            entries.append((table[at + 1 : tag_at], table[at:end]))
+            at = end
+        return entries
+
+
+def _skip(data: bytes, at: int, size: int) -> int:
+    """Return the end of the value that starts at `at`."""
+    end = at + size if size >= 0 else at - size + int.from_bytes(data[at : at - size], "big")
+    if end > len(data):
+        raise ValueError("the properties are truncated")
+    return end
+
+
+def _encode_value(value: str | int) -> bytes:
+    if isinstance(value, int):
+        return b"l" + struct.pack(">q", value)
+    return b"S" + _with_length(value.encode("utf-8", "replace"))
+
+
+def _with_length(data: bytes) -> bytes:
+    return len(data).to_bytes(4, "big") + data
