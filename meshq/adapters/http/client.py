@@ -161,6 +161,7 @@ class _Connection(asyncio.Protocol):
         self._now = asyncio.get_running_loop().time
         self.since = self._now()
         self.answers_before = client.answers
+        self._accepted: bool | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -168,13 +169,16 @@ class _Connection(asyncio.Protocol):
     @property
     def accepted(self) -> bool | None:
         """Whether the app has accepted the connection; None if that is unknown."""
-        return self.reused or self.reader.begun or accepted(self._transport.get_extra_info("socket"))
+        if not self._accepted:
+            self._accepted = self.reused or self.reader.begun or accepted(self._transport.get_extra_info("socket"))
+        return self._accepted
 
     async def until_accepted(self) -> None:
         """Returns after TURN at the latest: some servers accept only when a request has come."""
-        end = self._now() + TURN
-        while self.usable and not self.accepted and self._now() < end:  # noqa: ASYNC110 - the kernel gives no event
-            await asyncio.sleep(_ASK_AGAIN)
+        end, pause = self._now() + TURN, _ASK_AGAIN
+        while self.usable and not self.accepted and self._now() < end:  # the kernel gives no event
+            await asyncio.sleep(min(pause, end - self._now() + _ASK_AGAIN))
+            pause *= 2
 
     def send(self, call: _Call) -> None:
         self._call = call
@@ -294,7 +298,7 @@ class Client:
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
         self._idle: list[_Connection] = []  # the last one in is the first one out
-        self._open: set[_Connection] = set()
+        self._open: dict[_Connection, None] = {}  # oldest first
         self._leaving: set[_Connection] = set()
         """Connections that are closing. They no longer count towards the limit."""
         self._beside = beside
@@ -308,6 +312,7 @@ class Client:
         """All connections that the app serves were in use."""
         self._in_vain = TRY_MORE
         self._trier: asyncio.TimerHandle | None = None
+        self._backlog_timer: asyncio.TimerHandle | None = None
         self._due: list[_Call] = []
         """The calls to send in the next turn of the event loop."""
         self._connecting: set[_Call] = set()
@@ -363,7 +368,7 @@ class Client:
             call.cancel()
         for connection in list(self._open):
             connection.cancel()
-        for timer in (self._sweeper, self._trier):
+        for timer in (self._sweeper, self._trier, self._backlog_timer):
             if timer is not None:
                 timer.cancel()
         await self._tasks.close()
@@ -389,7 +394,7 @@ class Client:
                     lambda: _Connection(self, self._max_response, self._max_header)
                 )
             if connection.usable:
-                self._open.add(connection)
+                self._open[connection] = None
             if call.sent:
                 # A dying process closes its sockets one by one. If it still listens, it would seem to get the request
                 # a second time, and the request would take the blame.
@@ -406,22 +411,32 @@ class Client:
             connection.close()  # another call may have taken its slot by now
         else:
             connection.send(call)
-            asyncio.get_running_loop().call_later(TURN, self._look_at, connection, self.answers)
+            if self._backlog_timer is None:
+                self._backlog_timer = asyncio.get_running_loop().call_later(TURN, self._check_backlog, self.answers)
 
-    def _look_at(self, connection: _Connection, answers: int) -> None:
-        """Check whether the app has accepted this connection. `answers` is the app's count of answers when this check
-        was scheduled."""
-        if connection not in self._open or connection.accepted:
+    def _check_backlog(self, answers: int) -> None:
+        """Check whether the app leaves a connection in its listen backlog. `answers` is the app's count of responses
+        when this check was scheduled.
+
+        The backlog is a FIFO queue, so only the oldest waiting connection is checked: one query to the kernel, however
+        many connections wait."""
+        loop = asyncio.get_running_loop()
+        oldest = next((connection for connection in self._open if not connection.accepted), None)
+        if oldest is None:
+            self._backlog_timer = None
             return
-        serves = self._accepted  # counted before the idle connections close
+        before, remaining = oldest.answers_before, oldest.since + TURN - loop.time()
+        if remaining > _ASK_AGAIN:
+            self._backlog_timer = loop.call_later(remaining, self._check_backlog, before)
+            return
+        self._backlog_timer = loop.call_later(TURN, self._check_backlog, self.answers)
+        # A busy app accepts all connections as soon as it has answered, and before it answers later requests.
+        is_limited = answers > before or self.answers > before + 1
+        if self.serves is None and is_limited and oldest is not next(iter(self._open)):
+            self._found(self._accepted)  # counted before the idle connections close
         self._make_way()
         if self._beside is not None:
             self._beside._make_way()
-        # A busy app accepts all connections as soon as it has answered, and before it answers later requests.
-        before = connection.answers_before
-        if self.serves is None and (answers > before or self.answers > before + 1):
-            self._found(serves)
-        asyncio.get_running_loop().call_later(TURN, self._look_at, connection, self.answers)
 
     def _make_way(self) -> None:
         """Close the idle connections: the app may be blocked on one of them while others wait."""
@@ -466,11 +481,11 @@ class Client:
 
     def leaving(self, connection: _Connection) -> None:
         if connection in self._open:
-            self._open.remove(connection)
+            del self._open[connection]
             self._leaving.add(connection)
 
     def lost(self, connection: _Connection) -> None:
-        self._open.discard(connection)
+        self._open.pop(connection, None)
         self._leaving.discard(connection)
         if connection in self._idle:
             self._idle.remove(connection)

@@ -201,6 +201,7 @@ class Connection(HttpConnection):
         "_http2",
         "_limits",
         "_out",
+        "_peer_check_at",
         "_phase",
         "_read_paused",
         "_reader",
@@ -252,6 +253,7 @@ class Connection(HttpConnection):
         self._window = 0  # bytes received since `_since`
         self._unsent = 0  # smallest size of the write buffer since it filled
         self._unsent_since = 0.0
+        self._peer_check_at = 0.0
         self._reader = RequestReader(server.limits)
         self._continued = False  # 100 Continue was sent for this request
         self._room: Held | None = None  # for the large body that is being read
@@ -585,8 +587,11 @@ class Connection(HttpConnection):
         elif self._write_paused:
             self._check_reader(now)
         elif self._phase is _ANSWER:
-            if self._eof and peer_is_gone(self._transport.get_extra_info("socket")):
-                self._transport.abort()
+            if self._eof and now >= self._peer_check_at:
+                # Each check queries the kernel, so a client that has only half-closed is checked ever more rarely.
+                self._peer_check_at = now + waited / 2
+                if peer_is_gone(self._transport.get_extra_info("socket")):
+                    self._transport.abort()
         elif self._phase is _BODY:
             if not self._read_paused:
                 self._check_body_rate(now, waited)

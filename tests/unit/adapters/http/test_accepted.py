@@ -14,6 +14,8 @@ from meshq.adapters.http.client import Client
 from meshq.adapters.http.probe import probe
 from meshq.adapters.http.sockets import accepted
 from meshq.core.http import Failed, HttpRequest, HttpResponse
+from meshq.tasks import nothing
+from tests.support.fakes.doubles import until
 from tests.support.http_tools import LOOPS, PATIENCE, within
 
 MOST = 4
@@ -104,6 +106,28 @@ def test_the_kernel_knows_which_connections_were_accepted(family: socket.Address
         with first, second, server.accept()[0]:
             assert (accepted(first), accepted(second)) == (True, False)
         assert accepted(first) is None
+
+
+def test_kernel_queries_do_not_grow_with_the_connections_that_wait(run, monkeypatch: pytest.MonkeyPatch) -> None:
+    queried: list[int] = []
+
+    def record(sock: socket.socket) -> bool | None:
+        queried.append(sock.fileno())
+        return accepted(sock)
+
+    monkeypatch.setattr("meshq.adapters.http.client.accepted", record)
+    monkeypatch.setattr("meshq.adapters.http.client.TURN", 0.005)
+
+    async def scene() -> None:
+        with socket.create_server(("127.0.0.1", 0), backlog=64) as listening:
+            client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000)
+            for _ in range(20):
+                client.request(GET, PATIENCE, nothing)
+            await until(lambda: len(queried) >= 5)
+            await client.close()
+
+    run(scene())
+    assert len(set(queried)) == 1
 
 
 def test_all_are_answered_though_connections_are_kept(run) -> None:

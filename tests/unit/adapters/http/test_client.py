@@ -585,7 +585,7 @@ def test_an_app_that_dies_and_closes_its_listener_last_has_begun_the_request_onc
         await peer.request()
         (kept,) = client._open
         peer.reset()
-        await until(lambda: client._open - {kept})  # the kernel has made the next connection
+        await until(lambda: client._open.keys() - {kept})  # the kernel has made the next connection
         listening.close()
         failed = await within(second)
         assert isinstance(failed, Failed)

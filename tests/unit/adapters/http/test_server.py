@@ -1089,6 +1089,17 @@ def test_an_answer_that_waits_counts_however_small_it_is_and_keeps_nothing_of_it
     assert connection.unread.held == 0
 
 
+def test_half_closed_client_is_checked_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    checks: list[object] = []
+    monkeypatch.setattr("meshq.adapters.http.connection.peer_is_gone", checks.append)
+    _, connection, _ = kept(Limits())
+    connection.data_received(get(b"/"))
+    connection.eof_received()
+    for now in range(1, 101):
+        connection.sweep(now)
+    assert 5 < len(checks) < 15
+
+
 def test_a_client_that_reads_slowly_gets_all_of_its_last_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     connection, transport = in_memory(echo)
     cut_off: list[bool] = []
