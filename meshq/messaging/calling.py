@@ -28,7 +28,7 @@ from meshq.core.topology import Destination, call_destination, work_destination
 from meshq.messaging.handover import Fate, Handover
 from meshq.messaging.mirror import CallCopier, LaterQueues
 from meshq.messaging.outgoing import Done, Full, Waiting
-from meshq.messaging.sender import QUEUE_COMES, Sender
+from meshq.messaging.sender import Sender
 from meshq.messaging.waited import MAX_ANSWER, WaitedCalls
 from meshq.ports import Publication
 from meshq.tasks import Tasks, nothing
@@ -328,9 +328,9 @@ class Caller:
             assert handed.publication is not None
             handed.refuse(unheard(handed.route.worker.service, handed.publication.exchange, handed.publication.key))
             return
-        if self.sender.is_queue_coming(handed.call, handed.route.topic, handed.since):
+        if delay := self.sender.get_resend_delay(handed.call, handed.route.topic, handed.since):
             self.sender.metrics.count("asked_again")
-            asyncio.get_running_loop().call_later(QUEUE_COMES, self._hand, handed)
+            asyncio.get_running_loop().call_later(delay, self._hand, handed)
             return
         self.sender.metrics.count("unroutable")
         self.sender.usage.forget(handed.route.topic)

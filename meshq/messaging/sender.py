@@ -70,7 +70,7 @@ class Usage:
 
 
 QUEUE_COMES, QUEUE_PATIENCE = 0.1, 10.0
-"""While the first instance of a version starts: seconds between two attempts, and until the last one."""
+"""While the first instance of a version starts: seconds until the second attempt, and until the last one."""
 
 
 @dataclass(slots=True)
@@ -99,12 +99,15 @@ class Sender:
         denied = self.denials.find(place.exchange, place.key)
         return self.too_much(service, place.queue) if denied is None and place.queue else denied
 
-    def is_queue_coming(self, call: Call, topic: str, since: float) -> bool:
-        """Whether to send an unroutable call again after QUEUE_COMES, because an instance may not have declared its
-        queue yet. `since` is when the call came. A call with an ordering key is not sent again, because the next
-        message of its key would overtake it."""
-        waits = not call.key and self.clock.monotonic() < since + QUEUE_PATIENCE
-        return waits and is_starting(topic, self.pictures.picture)
+    def get_resend_delay(self, call: Call, topic: str, since: float) -> float | None:
+        """Seconds after which to send an unroutable call again, because an instance may not have declared its queue
+        yet; None if the call fails instead. `since` is when the call came. A call with an ordering key is not sent
+        again, because the next message of its key would overtake it."""
+        elapsed = self.clock.monotonic() - since
+        if call.key or elapsed >= QUEUE_PATIENCE or not is_starting(topic, self.pictures.picture):
+            return None
+        # Every waiting call is resent by itself, so they back off.
+        return max(QUEUE_COMES, min(elapsed / 3, QUEUE_PATIENCE - elapsed))
 
     def ended(self, call: Call, ident: str, topic: str, code: str, since: float) -> None:
         """The caller has an answer or has gone. `topic` is "" if the call was not sent."""

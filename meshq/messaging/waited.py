@@ -24,7 +24,7 @@ from meshq.core.reports import Calls
 from meshq.core.routing import tell, unroutable
 from meshq.core.sinks import unheard
 from meshq.messaging.outgoing import Full, Outgoing, PendingCalls, Waiting
-from meshq.messaging.sender import MAX_CALLED, QUEUE_COMES, Sender
+from meshq.messaging.sender import MAX_CALLED, Sender
 from meshq.ports import Clock, Delivery
 
 logger = logging.getLogger(__name__)
@@ -186,9 +186,9 @@ class WaitedCalls:
             call, topic = waiting.call, waiting.route.topic
             if waiting.plain is not None:
                 problem = unheard(call.address.service, waiting.place.exchange, waiting.place.key)
-            elif self._sender.is_queue_coming(call, topic, waiting.since):
+            elif delay := self._sender.get_resend_delay(call, topic, waiting.since):
                 self._metrics.count("asked_again")
-                asyncio.get_running_loop().call_later(QUEUE_COMES, self._outgoing.send_late, ident, 0)
+                asyncio.get_running_loop().call_later(delay, self._outgoing.send_late, ident, 0)
                 continue
             else:
                 problem = unroutable(call.address, self._sender.pictures.picture, call.key)

@@ -1,6 +1,7 @@
 """The result of `Mesh.send`: a durable call that goes on by itself, and its outcome."""
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any, Generic, Protocol, cast
 from urllib.parse import quote
 
@@ -9,6 +10,7 @@ from meshq.core.http import HttpResponse, header
 from meshq.sdk.problem import APP_ERROR, AppError, CallError, error_of, mesh_error
 from meshq.sdk.reply import Body, as_answer
 from meshq.sdk.times import Seconds, seconds
+from meshq.sdk.transport.ways import Transport
 
 FIRST_LOOK, LONGEST_LOOK = 0.02, 1.0
 """Seconds between polls; each pause is 1.5 times the previous one."""
@@ -19,6 +21,8 @@ REQUEST_STATUS = b"meshq-request-status"
 class SidecarApi(Protocol):
     """The parts of `Mesh` that a ticket uses."""
 
+    @property
+    def transport(self) -> Transport: ...
     async def ask(self, method: str, path: str, body: Any = None) -> Any: ...
     async def look(self, path: str) -> HttpResponse: ...
 
@@ -48,6 +52,9 @@ class Ticket(Generic[Body]):
 
     async def result(self, timeout: Seconds | None = None) -> Body:
         """Wait for the result.
+
+        The client polls its sidecar, for a long-running call once per second. If more than 100 such calls are awaited
+        concurrently they take turns, so that with 500 a result may be noticed up to 5 s late.
 
         Args:
             timeout: how long to wait; None: for ever.
@@ -85,14 +92,16 @@ class Ticket(Generic[Body]):
     async def _finished(self) -> HttpResponse:
         pause = FIRST_LOOK
         while True:
-            try:
-                response = await self._look()
-                if not _is_pending(response):
-                    return response
-            except CallError as error:
-                if not _passes(error):
-                    raise
-            await asyncio.sleep(pause)
+            # A poll keeps its slot only if the call is still pending, so finished calls are collected without delay.
+            async with self._mesh.transport.poll_slots if pause == LONGEST_LOOK else nullcontext():
+                try:
+                    response = await self._look()
+                    if not _is_pending(response):
+                        return response
+                except CallError as error:
+                    if not _passes(error):
+                        raise
+                await asyncio.sleep(pause)
             pause = min(1.5 * pause, LONGEST_LOOK)
 
     async def _look(self) -> HttpResponse:

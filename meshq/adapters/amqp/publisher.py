@@ -39,8 +39,8 @@ SETTLING = 10.0
 JUST = 0.05
 """Seconds after a confirm in which the queue surely has the same leader."""
 LOOK_EVERY = 1.0
-SEND_AGAIN_AFTER = 0.1
-"""Seconds before a refused call is sent again. The queue may have a leader by then."""
+SEND_AGAIN_AFTER, MAX_RESEND_DELAY = 0.1, 1.0
+"""Seconds before a refused call is sent again, doubled after each attempt. The queue may have a leader by then."""
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 8.0
 """Seconds before a place gets yet another channel, doubled each time: a queue may refuse for good, because of a
 limit."""
@@ -169,7 +169,7 @@ class Publisher:
     def _writable(self) -> bool:
         return self._connection is not None and self._connection.writable
 
-    def send(self, publication: Publication) -> bool:
+    def send(self, publication: Publication, resend_delay: float = SEND_AGAIN_AFTER) -> bool:
         if not (self.able and self._writable):
             return False
         if publication.plain is not None and self._outside is not None:
@@ -179,7 +179,8 @@ class Publisher:
         elif publication[:2] in self._plain_places or self._joins(publication[:2]):
             self._write(publication, self._plain, mandatory=True)
         else:  # The window does not count calls: a table of limited size holds their callers.
-            self._write_confirmed(publication, partial(self._on_call, publication, self._clock.monotonic()))
+            done = partial(self._on_call, publication, self._clock.monotonic(), resend_delay)
+            self._write_confirmed(publication, done)
         return True
 
     def publish(self, publication: Publication, done: Callable[[Published], None]) -> None:
@@ -206,7 +207,7 @@ class Publisher:
         self._plain_places.add(place)
         return True
 
-    def _on_call(self, publication: Publication, sent: float, fate: Published) -> None:
+    def _on_call(self, publication: Publication, sent: float, delay: float, fate: Published) -> None:
         if fate is Published.CONFIRMED:
             if len(self._confirmed_at) >= MOST_REMEMBERED:
                 self._confirmed_at.clear()
@@ -216,17 +217,17 @@ class Publisher:
         elif fate is Published.UNKNOWN:
             self._on_unconfirmed(publication.message_id)
         else:  # no queue has the call, so sending it again cannot run it twice
-            asyncio.get_running_loop().call_later(SEND_AGAIN_AFTER, self._send_again, publication, sent)
+            asyncio.get_running_loop().call_later(delay, self._send_again, publication, sent, delay)
 
-    def _send_again(self, publication: Publication, sent: float) -> None:
-        again = publication
+    def _send_again(self, publication: Publication, sent: float, delay: float) -> None:
+        again, delay = publication, min(2 * delay, MAX_RESEND_DELAY)
         if publication.expiration_ms is not None:
             left_ms = publication.expiration_ms - int((self._clock.monotonic() - sent) * 1000)
             if left_ms <= 0:
                 return
             again = publication._replace(expiration_ms=left_ms)
-        if not self.send(again) and self.able:  # the connection has no room at the moment
-            asyncio.get_running_loop().call_later(SEND_AGAIN_AFTER, self._send_again, publication, sent)
+        if not self.send(again, delay) and self.able:  # the connection has no room at the moment
+            asyncio.get_running_loop().call_later(delay, self._send_again, publication, sent, delay)
 
     def _write_confirmed(self, publication: Publication, done: Callable[[Published], None]) -> None:
         doubt = self._doubts.get(publication[:2]) if self._doubts else None

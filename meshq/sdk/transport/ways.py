@@ -83,6 +83,9 @@ def read_reach(
 FIRST_PAUSE, LONGEST_PAUSE = 0.05, 2.0
 """Seconds between attempts to reach the sidecar; each pause is twice the previous one, +-50 %."""
 
+MAX_POLLING = 100
+"""Long-running durable calls whose results are polled concurrently, each once per second."""
+
 SILENT = 3.0
 """Seconds before the wait for the sidecar is logged. Otherwise an app started by hand would be silent for a minute."""
 
@@ -147,6 +150,8 @@ class Transport:
     ) -> None:
         self.users = 0
         """The number of open `async with` blocks."""
+        self.poll_slots = asyncio.Semaphore(MAX_POLLING)
+        """Keeps the sidecar's load constant, however many tickets wait."""
         self._reach = reach
         self._new_way = new_way
         self._wants_link = wants_link

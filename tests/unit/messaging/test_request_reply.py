@@ -172,6 +172,7 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
     assert (await checkout.call("orders@1", headers=mode | {"Meshq-Key": "a"})).status == 400
     assert (await checkout.call("orders@1", headers=mode)).error == "no-such-version"
     assert harness.now - began == pytest.approx(10, abs=0.11)
+    assert await checkout.metric("meshq_asked_again_total") < 20  # with backoff
 
     call = checkout.call("orders@1", "POST /", headers=mode)
     await asyncio.sleep(1)

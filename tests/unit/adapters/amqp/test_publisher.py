@@ -450,7 +450,7 @@ def test_a_refused_call_that_finds_no_room_then_goes_when_there_is_some(monkeypa
         tried, send = asyncio.Event(), at.publisher.send
         assert send(call("a"))
         await at.broker.count(1)
-        monkeypatch.setattr(at.publisher, "send", lambda publication: (send(publication), tried.set())[0])
+        monkeypatch.setattr(at.publisher, "send", lambda *arguments: (send(*arguments), tried.set())[0])
         at.connection.hold_back(True)
         at.broker.say(CONFIRMED, spec.Basic.Nack(1, False, False))
         await tried.wait()
@@ -511,6 +511,22 @@ def test_the_places_of_calls_are_remembered_only_up_to_a_bound(monkeypatch: pyte
                 assert at.publisher.send(call(f"k{number}"))  # without a confirm
         assert len(at.publisher._confirmed_at) <= 3
         assert len(at.publisher._plain_places) <= 3
+
+    run(test)
+
+
+def test_rejected_call_is_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(amqp_publisher, "MAX_RESEND_DELAY", 0.004)
+
+    async def test(at: ConnectedPublisher) -> None:
+        delays, send = [], at.publisher.send
+        monkeypatch.setattr(at.publisher, "send", lambda again, delay: (delays.append(delay), send(again, delay))[1])
+        assert send(call("a"), 0.001)
+        for count in range(1, 4):
+            channel, _ = (await at.broker.count(count))[-1]
+            at.broker.say(channel, spec.Basic.Nack(1000, True, False))
+        await at.broker.count(4)
+        assert delays == [0.002, 0.004, 0.004]
 
     run(test)
 

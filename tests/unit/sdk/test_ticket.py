@@ -1,0 +1,35 @@
+"""Waiting for the results of durable calls."""
+
+import asyncio
+
+import pytest
+
+from meshq.core.http import HttpResponse
+from tests.support.harness import Harness
+
+
+async def test_polling_rate_is_limited_and_finished_calls_are_collected_without_delay(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.sdk.transport.ways.MAX_POLLING", 2)
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    mesh = checkout.sdk()
+    look, polls = mesh.look, []
+
+    async def record(path: str) -> HttpResponse:
+        polls.append(path)
+        return await look(path)
+
+    monkeypatch.setattr(mesh, "look", record)
+    tickets = [await mesh.send("orders", "POST /") for _ in range(10)]
+    results = asyncio.gather(*(ticket.result() for ticket in tickets))
+    await asyncio.sleep(3.5)
+
+    polls.clear()
+    await asyncio.sleep(4)
+    assert len(polls) == len(set(polls)) == 8
+
+    orders.app.respond_with(204)
+    for request in list(orders.app.requests):
+        request.respond(204)
+    await asyncio.wait_for(results, 1.1)
