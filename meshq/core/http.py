@@ -14,6 +14,7 @@ An app that is called by path, `/v1/call/<address>/…`, does not see that prefi
 URLs in its answer, and the caller can follow them. Reverse proxies do the same (Apache's ProxyPassReverse, nginx's
 proxy_redirect)."""
 
+import ipaddress
 import json
 import re
 from collections.abc import Callable
@@ -173,6 +174,9 @@ _IS_CONTROL = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in
 """Tables for bytes.translate: 1 for a matching byte, else 0. This is several times quicker than a regular
 expression."""
 _PATH = re.compile(rb"/" + VISIBLE + rb"*")
+_HOST = re.compile(rb"(?:(?:[\w\-.~!$&'()*+,;=]|%[0-9A-Fa-f]{2})+|\[([0-9A-Fa-f:.]+)\])(?::([0-9]{0,5}))?")
+MAX_HOST = 255 + len(":65535")
+"""Bytes of a host with its port (RFC 3986 section 3.2.2)."""
 
 
 def is_method(method: bytes) -> bool:
@@ -186,6 +190,25 @@ def is_path(path: bytes) -> bool:
 def is_target(target: bytes, method: bytes) -> bool:
     """Whether a request to an app may have this target."""
     return _PATH.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
+
+
+def is_host(value: bytes) -> bool:
+    """Whether `value` is the authority of an http URL, as in a Host header: a name or an IP address, and an optional
+    TCP port (RFC 3986 section 3.2). An empty host and userinfo are invalid (RFC 9110 sections 4.2.1 and 4.2.4)."""
+    return len(value) <= MAX_HOST and _matches_host(value)
+
+
+@lru_cache(maxsize=1024)  # the same few hosts come with every request
+def _matches_host(value: bytes) -> bool:
+    match = _HOST.fullmatch(value)
+    if match is None or int(match[2] or 0) > 65535:
+        return False
+    if match[1] is not None:
+        try:
+            ipaddress.IPv6Address(match[1].decode())
+        except ValueError:
+            return False
+    return True
 
 
 def origin_form(target: bytes) -> bytes:

@@ -303,7 +303,7 @@ class Http2Connection(HttpConnection):
         if stream.reading:
             stream.body += data
             if len(stream.body) > self._limits.max_body:
-                fault = too_large(self._limits)
+                fault = too_large(self._limits.max_body)
                 self._refuse(stream, refusal(fault.status, fault.detail))
             elif not ended:
                 if not data:

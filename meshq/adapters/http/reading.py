@@ -21,10 +21,15 @@ MAX_CHUNK_LINE = 1024
 """Most bytes of a chunk's size and extensions. Extensions are rare, but some proxies add short ones."""
 MAX_EXTENSIONS = 16 * 1024
 """Most bytes of all extensions in a body. Without this limit a short body could cost any amount of reading."""
+MAX_SIZE_DIGITS = 16
+"""Hexadecimal digits of a chunk size. Further leading zeros count toward MAX_EXTENSIONS."""
 
 _TEXT = rb"[\t\x20-\x7e\x80-\xff]*"
-_SIZE_LINE = re.compile(rb"([0-9a-fA-F]{1,15})((?:;" + _TEXT + rb")?)\r\n")
-_SIZE_LINE_BEGUN = re.compile(rb"(?:[0-9a-fA-F]{1,15}(?:;" + _TEXT + rb")?\r?)?\Z")
+_QUOTED_STRING = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*"'
+_EXTENSION = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (TOKEN, TOKEN, _QUOTED_STRING)
+_SIZE_LINE = re.compile(rb"([0-9a-fA-F]+)(?:\r\n|((?:%b)+)\r\n)" % _EXTENSION)
+_SIZE_LINE_BEGUN = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _TEXT + rb"\r?|[ \t]+|\r)?)?\Z")
+"""Matches every start of a size line. Extensions are validated when the line is complete."""
 _TRAILERS = re.compile(rb"(?:" + TOKEN + rb":" + _TEXT + rb"\r\n)+")
 _FRAMING_TRAILER = re.compile(
     rb"^(?:content-length|transfer-encoding|host|connection|expect):", re.IGNORECASE | re.MULTILINE
@@ -38,16 +43,21 @@ def check_trailers(lines: bytes) -> None:
 
 
 class ChunkedBody:
-    """One chunked body. Feed it until `done`. Trailers are checked and dropped."""
+    """The chunked body of a request or a response. Feed it until `done`. Trailers are checked and dropped.
 
-    __slots__ = ("_awaits_end", "_extensions", "_in_trailers", "_left", "_limits", "_seen", "body", "done")
+    Args:
+        max_body: Limit of the decoded body, in bytes.
+        max_trailers: Limit of all trailers together, in bytes.
+    """
 
-    def __init__(self, limits: Limits) -> None:
+    __slots__ = ("_extensions", "_in_trailers", "_left", "_max_body", "_max_trailers", "_seen", "body", "done")
+
+    def __init__(self, max_body: int, max_trailers: int) -> None:
         self.body = bytearray()
         self.done = False
-        self._limits = limits
-        self._left = 0  # bytes of the current chunk still to come
-        self._awaits_end = False  # the CRLF of the current chunk is still to come
+        self._max_body = max_body
+        self._max_trailers = max_trailers
+        self._left: int | None = None  # bytes of the current chunk before its CRLF; None between chunks
         self._in_trailers = False
         self._extensions = 0
         self._seen = 0  # bytes of trailers that were already checked
@@ -55,73 +65,72 @@ class ChunkedBody:
     @property
     def begun(self) -> bool:
         """The size of the first chunk was read."""
-        return self._left > 0 or self._awaits_end or self._in_trailers or bool(self.body)
+        return self._left is not None or self._in_trailers or bool(self.body)
 
     def feed(self, data: bytes, position: int) -> int:
-        """Take the complete parts of data[position:], and return the position after them. When `done`, the next request
+        """Take the complete parts of data[position:], and return the position after them. When `done`, the next message
         begins there; otherwise the rest must be given again with more data. Raises MalformedRequest."""
-        while not self.done:
-            start = position
-            if self._left:
-                position = self._feed_chunk(data, position)
-            elif self._awaits_end:
-                position = self._feed_chunk_end(data, position)
-            elif self._in_trailers:
-                position = self._feed_trailers(data, position)
-            else:
-                position = self._feed_size(data, position)
-            if position == start:
-                break
-        return position
-
-    def _feed_size(self, data: bytes, position: int) -> int:
-        line = _SIZE_LINE.match(data, position)
-        if line is None:
-            if len(data) - position > MAX_CHUNK_LINE or _SIZE_LINE_BEGUN.match(data, position) is None:
-                raise MalformedRequest(400, "a chunk does not begin with its size, or has extensions that are too long")
-            return position
-        self._extensions += len(line[2])
-        if line.end() - position > MAX_CHUNK_LINE or self._extensions > MAX_EXTENSIONS:
-            raise MalformedRequest(400, "the chunk extensions are too long")
-        size = int(line[1], 16)
-        if len(self.body) + size > self._limits.max_body:
-            raise too_large(self._limits)
-        self._left = size
-        self._awaits_end = size > 0
-        self._in_trailers = size == 0
-        return line.end()
-
-    def _feed_chunk(self, data: bytes, position: int) -> int:
-        piece = data[position : position + self._left]
-        self.body += piece
-        self._left -= len(piece)
-        return position + len(piece)
-
-    def _feed_chunk_end(self, data: bytes, position: int) -> int:
-        end = data[position : position + 2]
-        if end == b"\r\n":
-            self._awaits_end = False
-            return position + 2
-        if end not in (b"", b"\r"):
-            raise MalformedRequest(400, "a chunk is longer than its size says")
-        return position
-
-    def _feed_trailers(self, data: bytes, position: int) -> int:
-        if data.startswith(b"\r\n", position):
+        size, self._left = self._left, None
+        while not self._in_trailers:
+            if size is None:
+                line = _SIZE_LINE.match(data, position, position + MAX_CHUNK_LINE)
+                if line is None:
+                    _check_partial_size_line(data, position)
+                    return position
+                digits, extensions = line.groups()
+                size, position = int(digits, 16), line.end()
+                if extensions or len(digits) > MAX_SIZE_DIGITS:
+                    self._check_long_size_line(digits, extensions or b"")
+                if not size:
+                    self._in_trailers = True
+                    break
+                if len(self.body) + size > self._max_body:
+                    raise too_large(self._max_body)
+            end = position + size
+            self.body += data[position:end]
+            if (after := data[end : end + 2]) != b"\r\n":
+                if after not in (b"", b"\r"):
+                    raise MalformedRequest(400, "a chunk is longer than its size says")
+                self._left = max(0, end - len(data))
+                return end - self._left
+            size, position = None, end + 2
+        if data[position : position + 2] == b"\r\n":
             self.done = True
             return position + 2
-        end = data.find(b"\r\n\r\n", position + max(0, self._seen - 3))
-        size = (end + 2 if end >= 0 else len(data)) - position
-        if size > self._limits.max_header:
-            raise MalformedRequest(431, f"the trailers are over {self._limits.max_header} bytes")
+        return self._feed_trailers(data, position)
+
+    def _check_long_size_line(self, digits: bytes, extensions: bytes) -> None:
+        padding = digits[:-MAX_SIZE_DIGITS]
+        if padding.strip(b"0"):
+            raise MalformedRequest(400, "a chunk size does not fit into 64 bits")
+        self._extensions += len(padding) + len(extensions)
+        if self._extensions > MAX_EXTENSIONS:
+            raise MalformedRequest(400, f"the chunk extensions are over {MAX_EXTENSIONS} bytes together")
+
+    def _feed_trailers(self, data: bytes, position: int) -> int:
+        # Bytes beyond the limit are ignored, so that the status does not depend on whether they have arrived.
+        limit = position + self._max_trailers + 2
+        end = data.find(b"\r\n\r\n", position + max(0, self._seen - 3), limit)
         if end < 0:
-            if BAD_BYTE.search(data, position + max(0, self._seen - 1)):
+            if BAD_BYTE.search(data, position + max(0, self._seen - 1), limit):
                 raise MalformedRequest(400, "a trailer is malformed")
-            self._seen = size
+            if len(data) >= limit:
+                raise MalformedRequest(431, f"the trailers are over {self._max_trailers} bytes")
+            self._seen = len(data) - position
             return position
         check_trailers(data[position : end + 2])
         self.done = True
         return end + 4
+
+
+def _check_partial_size_line(data: bytes, position: int) -> None:
+    """Raises MalformedRequest if data[position:] cannot become the size line of a chunk."""
+    if len(data) - position >= MAX_CHUNK_LINE or _SIZE_LINE_BEGUN.match(data, position) is None:
+        raise MalformedRequest(
+            400,
+            "a chunk must begin with a hexadecimal size, optional extensions (;name=value) and CRLF, "
+            f"in at most {MAX_CHUNK_LINE} bytes",
+        )
 
 
 class RequestReader:
@@ -190,7 +199,8 @@ class RequestReader:
             if not head.length:
                 return self._whole(head, None if head.length is None else b"")
             self._head = head
-            self._chunked = ChunkedBody(self._limits) if head.length == CHUNKED else None
+            if head.length == CHUNKED:
+                self._chunked = ChunkedBody(self._limits.max_body, self._limits.max_header)
         if self._chunked is None:
             body = self._take_counted(self._head)
         else:
@@ -242,7 +252,12 @@ class RequestReader:
             return None
         self._position = end + len(HEAD_END)
         self._checked = 0
-        return parse_head(self._data[start : self._position], self._limits)
+        raw = self._data[start : self._position]
+        try:
+            return parse_head(raw, self._limits)
+        except MalformedRequest:
+            check_partial(raw[:-1], 0, self._limits)  # its error would have come first if the head had come in pieces
+            raise
 
     def _take_counted(self, head: RequestHead) -> bytes | None:
         start = self._position

@@ -14,7 +14,7 @@ from typing import NamedTuple, NoReturn
 
 import httptools
 
-from meshq.core.http import MAX_NAME, TOKEN, VISIBLE, Headers, are_names, controls
+from meshq.core.http import MAX_NAME, TOKEN, VISIBLE, Headers, are_names, controls, is_host
 
 CHUNKED = -1
 """The `length` of a request with a chunked body."""
@@ -27,9 +27,7 @@ OF_HTTP1 = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"trans
 _REQUEST_LINE = re.compile(rb"(" + TOKEN + rb") (" + VISIBLE + rb"+) HTTP/1\.([01])\r\n")
 _ANY_LINE = b"GET / HTTP/1.1\r\n"
 _VERSION = re.compile(rb"HTTP/[0-9]\.[0-9]")
-_HOST_NAME = rb"(?:[a-z0-9\-._~%!$&'()*+,;=]*|\[[0-9a-f:.]+\])"
-_HOST = re.compile(_HOST_NAME + rb"(?::[0-9]{0,5})?")
-_AUTHORITY = re.compile(rb"(?!:)" + _HOST_NAME + rb":[0-9]{1,5}", re.IGNORECASE)
+_PORT = re.compile(rb":[0-9]+\Z")
 _ABSOLUTE = re.compile(rb"(https?)://([^/?]+)(?:[/?].*)?", re.IGNORECASE)
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
 _NOT_IN_HTTP2 = OF_HTTP1 | {b"te"}
@@ -99,7 +97,7 @@ class RequestHead(NamedTuple):
     expects_continue: bool
 
 
-class _Fields(list[tuple[bytes, bytes]]):
+class FieldList(list[tuple[bytes, bytes]]):
     """The fields that httptools finds."""
 
     __slots__ = ()
@@ -118,9 +116,10 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
     # Every field begins after a CRLF: below, httptools refuses all other line breaks.
     lower = raw.lower()
     _check_size(raw, lower.count(b"\r\n") - 2, line.end(), limits)
-    _check_target(method, target, _check_host(_values(lower, b"\r\nhost:"), minor))
+    host = _check_host(_values(lower, b"\r\nhost:"), minor)
+    authority = _check_target(method, target, host)
     length = _length(lower, minor, limits)
-    fields = _Fields()
+    fields = FieldList()
     try:
         # httptools knows only some methods, so it gets a request line that it accepts.
         httptools.HttpRequestParser(fields).feed_data(_ANY_LINE + raw[line.end() :])
@@ -131,6 +130,8 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
     headers: Headers = fields
     if b" \r\n" in raw or b"\t\r\n" in raw:  # httptools leaves the space after a value
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
+    if host is None and authority is not None:  # HTTP/1.0: the target names the host (RFC 9112 section 3.2.2)
+        headers = [(b"Host", authority), *headers]
     keep_alive = minor == 1
     if b"\r\nconnection:" in lower:
         options = _list(_values(lower, b"\r\nconnection:"))
@@ -237,15 +238,19 @@ def _with_host(authority: bytes, scheme: bytes, fields: Headers, hosts: list[byt
 
 def check_partial(data: bytes, checked: int, limits: Limits) -> None:
     """Refuse without waiting for the timeout if `data` cannot become a valid request. `data` is an incomplete head,
-    whose first `checked` bytes were checked before. Raises MalformedRequest."""
+    whose first `checked` bytes were checked before. Raises MalformedRequest for the earliest error in `data`, so that
+    the status does not depend on how many bytes have arrived."""
     if _TOKEN_ONLY.match(data) is None:
         raise MalformedRequest(400, f"a request begins with its method, not with the byte 0x{data[0]:02x}")
-    bad = BAD_BYTE.search(data, max(0, checked - 1))
+    max_line = limits.max_header + 2  # with its CRLF
+    is_line_too_long = len(data) >= max_line and data.find(b"\r\n", 0, max_line) < 0
+    end = max_line if is_line_too_long else max_line + limits.max_header
+    bad = BAD_BYTE.search(data, max(0, checked - 1), end)
     if bad is not None:
         raise MalformedRequest(400, f"the byte 0x{bad[0][0]:02x} may not stand alone in a request head")
-    if len(data) > limits.max_header and data.find(b"\r\n", 0, limits.max_header + 2) < 0:
+    if is_line_too_long:
         raise MalformedRequest(414, f"the request line is longer than {limits.max_header} bytes")
-    if len(data) > 2 * limits.max_header:
+    if len(data) >= end:
         raise MalformedRequest(431, f"the header fields are over {limits.max_header} bytes together")
 
 
@@ -281,30 +286,32 @@ def _check_host(hosts: list[bytes], minor: int) -> bytes | None:
         if minor:
             raise MalformedRequest(400, "the request has no Host header")
         return None
-    if _HOST.fullmatch(hosts[0]) is None:
+    if not is_host(hosts[0]):
         raise MalformedRequest(400, f"the Host header {_shown(hosts[0])} is not a host name with an optional port")
     return hosts[0]
 
 
-def _check_target(method: bytes, target: bytes, host: bytes | None) -> None:
+def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | None:
+    """Returns the authority of an absolute-form target; None for the other forms."""
     if method == b"CONNECT":
-        if _AUTHORITY.fullmatch(target) is None:
+        if not is_host(target) or _PORT.search(target) is None:
             raise MalformedRequest(400, f"the target of CONNECT must be host:port, not {_shown(target)}")
-        return
+        return None
     if target.startswith(b"/"):
-        return
+        return None
     if target == b"*":
         if method != b"OPTIONS":
             raise MalformedRequest(400, "only OPTIONS may have the target *")
-        return
+        return None
     absolute = _ABSOLUTE.fullmatch(target)
     if absolute is None:
         raise MalformedRequest(400, f"the target {_shown(target)} is neither a path nor an http URL")
     scheme, authority = absolute[1].lower(), absolute[2].lower()
-    if authority.startswith(b":") or _HOST.fullmatch(authority) is None:
+    if not is_host(authority):
         raise MalformedRequest(400, f"the target's host {_shown(authority)} is not a host name with an optional port")
     if host is not None and _without_default_port(authority, scheme) != _without_default_port(host, scheme):
         raise MalformedRequest(400, f"the target's host {_shown(authority)} is not the Host header's {_shown(host)}")
+    return authority
 
 
 def _without_default_port(host: bytes, scheme: bytes) -> bytes:
@@ -328,12 +335,12 @@ def _check_lengths(lengths: list[bytes], limits: Limits) -> int | None:
         raise MalformedRequest(400, f"Content-Length {_shown(lengths[0])} is not a number of bytes")
     length = int(lengths[0])
     if length > limits.max_body:
-        raise too_large(limits)
+        raise too_large(limits.max_body)
     return length
 
 
-def too_large(limits: Limits) -> MalformedRequest:
-    return MalformedRequest(413, f"the body is over the limit of {limits.max_body} bytes")
+def too_large(max_body: int) -> MalformedRequest:
+    return MalformedRequest(413, f"the body is over the limit of {max_body} bytes")
 
 
 def _check_codings(codings: list[bytes], minor: int, has_length: bool) -> None:
@@ -343,7 +350,7 @@ def _check_codings(codings: list[bytes], minor: int, has_length: bool) -> None:
         raise MalformedRequest(400, "a request may not have both Content-Length and Transfer-Encoding")
     if codings == [b"chunked"]:
         return
-    if b"chunked" in codings[:-1]:
+    if codings[-1] != b"chunked" or b"chunked" in codings[:-1]:  # the length is unknown (RFC 9112 section 6.3)
         raise MalformedRequest(400, "Transfer-Encoding must name chunked once, as the last coding")
     for coding in codings:
         if _TOKEN_ONLY.fullmatch(coding) is None:

@@ -1,7 +1,8 @@
 """Reads the app's responses and writes the server's own, without I/O.
 
 Reading forgives an app's mistakes if they do no harm on a connection that only this sidecar uses: a Content-Length
-twice or beside chunked, LF without CR. It is strict wherever the boundary between two responses would be in doubt.
+twice or beside chunked, LF without CR in the head. It is strict wherever the boundary between two responses would be in
+doubt. As with requests, httptools gets one complete head at a time, and a chunked body must follow RFC 9112 exactly.
 
 The server always writes the framing of a response itself, whatever the handler's headers say. A header that could end
 early and begin a second response is never written; the client gets a 502 instead."""
@@ -12,6 +13,8 @@ from http import HTTPStatus
 
 import httptools
 
+from meshq.adapters.http.reading import ChunkedBody
+from meshq.adapters.http.request import FieldList, MalformedRequest
 from meshq.core.errors import TABLE, Code, Problem
 from meshq.core.http import (
     MAX_NAME,
@@ -32,10 +35,7 @@ _LOST_WITH_BODY = frozenset({b"content-type", b"content-encoding", b"content-dig
 _SAME_LENGTH = re.compile(
     rb"(?is)(\ncontent-length:[ \t]*(\d+)[ \t]*\r?\n(?:.*?\n)??)content-length:[ \t]*\2[ \t]*\r?\n"
 )
-
-
-class _Stop(Exception):
-    """Stops the parser from a callback; `outcome` has the reason."""
+_HEAD_END = re.compile(rb"\n\r?\n")
 
 
 class ResponseReader:
@@ -54,9 +54,8 @@ class ResponseReader:
         """How long the app keeps an idle connection, if it says so."""
         self._max_body = max_body
         self._max_header = max_header
-        self._parser: httptools.HttpResponseParser | None = None
         self._head_only = False
-        self._head_bytes = 0
+        self._header_room = max_header
         self._clear()
 
     def expect(self, method: bytes) -> None:
@@ -64,11 +63,10 @@ class ResponseReader:
         self.begun = self.headers_complete = self.reusable = False
         self.idle_seconds = None
         self._head_only = method == b"HEAD"
-        self._head_bytes = 0
+        self._header_room = self._max_header
 
     def take(self) -> HttpResponse | Failed | None:
-        """Return the outcome and forget it. The parser and its callbacks refer to each other, so their data would stay
-        in memory until the garbage collector runs."""
+        """Return the outcome and forget it, so that an idle connection holds no response."""
         outcome, self.outcome = self.outcome, None
         self._clear()
         return outcome
@@ -76,49 +74,62 @@ class ResponseReader:
     def _clear(self) -> None:
         self.status = 0
         """Set once the headers are complete."""
+        self._unparsed = b""
         self._headers: Headers = []
-        self._length: bytes | None = None
-        self._codings: list[bytes] = []
-        self._options: list[bytes] = []  # from the Connection header
-        self._keep_alive = b""
-        self._body: bytes | bytearray = b""
+        self._keep_alive = False
+        self._length: int | None = None
+        """Bytes of the body; None if it is chunked or ends with the connection."""
+        self._chunked: ChunkedBody | None = None
+        self._body = bytearray()
 
     def feed(self, data: bytes) -> None:
         self.begun = True
-        if self._parser is None:
-            self._parser = httptools.HttpResponseParser(self)
-            # If there are two lengths, chunked counts (RFC 9112 section 6.3), and the connection is not used again.
-            self._parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
-        try:
-            self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            self.reusable = False
-            once = data if self.headers_complete else _with_one_length(data)
-            if self.outcome is None and once != data:
-                self._parser = None
-                self._clear()
-                self.feed(once)
+        searched = 0
+        if self._unparsed:
+            searched = max(0, len(self._unparsed) - 2)
+            data, self._unparsed = self._unparsed + data, b""
+        while not self.headers_complete:
+            data = data.lstrip(b"\r\n")  # some apps send a line break after the previous body
+            if not b"HTTP/".startswith(data[:5]):
+                self._fail("the app's answer is not HTTP: it does not begin with a status line")
                 return
-            if self.outcome is None:
-                self.outcome = Failed(Failure.BROKEN, f"the app's answer is not HTTP: {error}")
-        if self.outcome is None and not self.headers_complete:
-            self._head_bytes += len(data)
-            if self._head_bytes > self._max_header:
-                self.outcome = self._head_too_large()
-        if self._head_only and self.outcome is not None:
-            self._parser = None  # it would wait for a body that does not come
+            match = _HEAD_END.search(data, searched, self._header_room)
+            if match is None:
+                if len(data) >= self._header_room:
+                    self._fail_head_too_large()
+                self._unparsed = data
+                return
+            end = match.end()
+            self._header_room -= end
+            self._read_head(data[:end])
+            if self.outcome is not None:
+                return
+            data, searched = data[end:], 0
+        if self._chunked is not None:
+            self._read_chunks(self._chunked, data)
+        elif self._length is None:
+            self._body += data
+            if len(self._body) > self._max_body:
+                self._fail_too_large()
+        elif len(data) == self._length and not self._body:
+            self._complete(data, self._keep_alive)
+        else:
+            self._body += data
+            if (surplus := len(self._body) - self._length) >= 0:
+                del self._body[self._length :]
+                self._complete(bytes(self._body), self._keep_alive and not surplus)
 
     def at_eof(self) -> None:
         """The app closed its side. That ends a body without a length, and breaks off any other response."""
         self.reusable = False
         if self.outcome is not None:
             return
-        if self.headers_complete and self._length is None and not self._codings:
-            self._complete()
-        elif self.headers_complete:
-            self.outcome = Failed(Failure.BROKEN, "the app broke off in the middle of its response")
+        if not self.headers_complete:
+            self._fail("the app closed the connection without a response")
+        elif self._length is None and self._chunked is None:
+            self._complete(bytes(self._body), False)
         else:
-            self.outcome = Failed(Failure.BROKEN, "the app closed the connection without a response")
+            self._fail("the app broke off in the middle of its response")
 
     def at_reset(self) -> None:
         """The app reset the connection of a request with a large body. A refusal (4xx) then counts without its body.
@@ -127,115 +138,99 @@ class ResponseReader:
         that it has not sent yet (RFC 9112 section 9.6)."""
         if self.outcome is None and self.headers_complete and 400 <= self.status < 500:
             self._headers = [field for field in self._headers if field[0].lower() not in _LOST_WITH_BODY]
-            self._body = b""
-            self._complete()
+            self._complete(b"", False)
 
-    def on_message_begin(self) -> None:
-        if self.outcome is not None:
-            raise _Stop  # a second response to one request
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._head_bytes += len(name) + len(value) + 4
-        if self._head_bytes > self._max_header or len(self._headers) >= MAX_HEADERS or len(name) > MAX_NAME:
-            self._fail(self._head_too_large())
-        if self.headers_complete:
-            return  # a trailer
-        lower = name.lower()
-        value = value.rstrip(b" \t")
-        if lower in _FRAMING:
-            self._note_framing(lower, value)
-            if lower != b"content-length" or not (self._head_only or self._is_not_modified):
-                return
-        self._headers.append((name, value))
-
-    @property
-    def _is_not_modified(self) -> bool:
-        """Like an answer to HEAD, a 304 keeps its Content-Length, which describes a body that is not there."""
-        assert self._parser is not None
-        return self._parser.get_status_code() == 304
-
-    def _note_framing(self, name: bytes, value: bytes) -> None:
-        if name == b"content-length":
-            self._length = value
-        elif name == b"transfer-encoding":
-            self._codings.append(value.lower())
-        elif name == b"connection":
-            self._options += [option.strip(b" \t").lower() for option in value.split(b",")]
-        else:
-            self._keep_alive = value
-
-    def on_headers_complete(self) -> None:
-        assert self._parser is not None
-        if self.outcome is not None:
-            raise _Stop
-        self.status = self._parser.get_status_code()
-        if self.status == 101:
-            self._fail(Failed(Failure.BROKEN, "the app switched protocols (101) without being asked"))
-        if self.status < 200:
+    def _read_head(self, head: bytes) -> None:
+        fields = FieldList()
+        parser = httptools.HttpResponseParser(fields)
+        parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
+        try:
+            parser.feed_data(head)
+        except httptools.HttpParserUpgrade:
+            pass
+        except httptools.HttpParserError as error:
+            once = _SAME_LENGTH.sub(rb"\1", head)  # an identical Content-Length may be repeated (RFC 9110 section 8.6)
+            if once == head:
+                self._fail(f"the app's answer is not HTTP: {error}")
+            else:
+                self._read_head(once)
             return
-        self.headers_complete = True
-        if self._keep_alive:
-            self.idle_seconds = _keep_alive_timeout(self._keep_alive)
-        if self._head_only:
-            self.reusable = self._parser.should_keep_alive()
-            self._complete()
-        elif self._codings:
-            if self._codings != [b"chunked"]:
-                coding = b", ".join(self._codings)[:40].decode("latin-1")
-                self._fail(Failed(Failure.BROKEN, f"the app used the transfer coding {coding!r} without being asked"))
-        elif self._length is not None and self.status not in (204, 304) and int(self._length) > self._max_body:
-            self._fail(self._too_large())
+        status = parser.get_status_code()
+        if len(fields) > MAX_HEADERS or (len(head) > MAX_NAME and any(len(name) > MAX_NAME for name, _ in fields)):
+            self._fail_head_too_large()
+        elif status == 101:
+            self._fail("the app switched protocols (101) without being asked")
+        elif status >= 200:  # otherwise the final response follows
+            self.status, self.headers_complete = status, True
+            self._read_fields(fields, head.startswith(b"HTTP/1.1"))
 
-    def on_body(self, piece: bytes) -> None:
-        if self.outcome is not None:
-            raise _Stop  # a body after the response to HEAD
-        if len(self._body) + len(piece) > self._max_body:
-            self._fail(self._too_large())
-        if not self._body:
-            self._body = piece
-        else:
-            if isinstance(self._body, bytes):
-                self._body = bytearray(self._body)
-            self._body += piece
-
-    def on_message_complete(self) -> None:
-        assert self._parser is not None
-        if self.outcome is not None:
-            return
-        if self.status < 200:
-            self._clear()  # an interim response; the final one follows
-            return
-        # With both lengths, the app and meshq may disagree on where the response ends.
-        self.reusable = self._parser.should_keep_alive() and (self._length is None or not self._codings)
-        self._complete()
-
-    def _complete(self) -> None:
-        headers = self._headers
-        if self._options and (named := set(self._options) - {b"close", b"keep-alive"}):
-            headers = [field for field in headers if field[0].lower() not in named]
-        self.outcome = HttpResponse(self.status, headers, bytes(self._body))
-        if (self._head_only or self.status in (204, 304)) and (self._codings or self._length != b"0"):
+    def _read_fields(self, fields: Headers, is_http11: bool) -> None:
+        """Keep the end-to-end headers, and choose the framing of the body (RFC 9112 section 6.3)."""
+        length: int | None = None
+        codings: list[bytes] = []
+        options: list[bytes] = []
+        for name, value in fields:
+            lower, value = name.lower(), value.rstrip(b" \t")
+            if lower not in _FRAMING:
+                self._headers.append((name, value))
+            elif lower == b"content-length":
+                length = int(value[-20:])  # httptools has checked that it fits into 64 bits
+                if self._head_only or self.status == 304:  # it describes a body that is not there
+                    self._headers.append((name, value))
+            elif lower == b"transfer-encoding":
+                codings.append(value.lower())
+            elif lower == b"connection":
+                options += [option.strip(b" \t") for option in value.lower().split(b",")]
+            else:
+                self.idle_seconds = _keep_alive_timeout(value)
+        if options and (named := set(options) - {b"close", b"keep-alive"}):
+            self._headers = [field for field in self._headers if field[0].lower() not in named]
+        self._keep_alive = b"close" not in options and (is_http11 or b"keep-alive" in options)
+        if self._head_only or self.status in (204, 304):
+            self._length = 0
             # Some apps send a body anyway, or fail trying and close (FastAPI's JSONResponse with 204). That happens a
             # moment later, when the next call would already be under way.
-            self.reusable = False
+            self._keep_alive &= length == 0 and not codings
+        elif codings == [b"chunked"]:
+            self._chunked = ChunkedBody(self._max_body, self._header_room)
+            # With both lengths, or in HTTP/1.0, the app and meshq may disagree on where the response ends.
+            self._keep_alive &= length is None and is_http11
+        elif codings:
+            coding = b", ".join(codings)[:40].decode("latin-1")
+            self._fail(f"the app used the transfer coding {coding!r} without being asked")
+        elif length is not None and length > self._max_body:
+            self._fail_too_large()
+        else:
+            self._length = length
 
-    def _fail(self, failed: Failed) -> None:
-        self.outcome = failed
-        raise _Stop
+    def _read_chunks(self, chunked: ChunkedBody, data: bytes) -> None:
+        try:
+            rest = data[chunked.feed(data, 0) :]
+        except MalformedRequest as error:
+            if error.status == 413:
+                self._fail_too_large()
+            else:
+                self._fail(f"the app's chunked response is invalid: {error.detail}")
+            return
+        if chunked.done:
+            self._complete(bytes(chunked.body), self._keep_alive and not rest)
+        else:
+            self._unparsed = rest
 
-    def _too_large(self) -> Failed:
+    def _complete(self, body: bytes, reusable: bool) -> None:
+        self.outcome = HttpResponse(self.status, self._headers, body)
+        self.reusable = reusable
+
+    def _fail(self, detail: str) -> None:
+        self.outcome = Failed(Failure.BROKEN, detail)
+
+    def _fail_too_large(self) -> None:
         detail = f"the app's response is over the limit of {self._max_body} bytes"
-        return Failed(Failure.TOO_LARGE, detail, self.status)
+        self.outcome = Failed(Failure.TOO_LARGE, detail, self.status)
 
-    def _head_too_large(self) -> Failed:
-        most = f"{self._max_header} bytes or {MAX_HEADERS} fields, or a name in it over {MAX_NAME} bytes"
-        return Failed(Failure.BROKEN, f"the app's response header is over {most}")
-
-
-def _with_one_length(response: bytes) -> bytes:
-    """Drop a repeated, identical Content-Length (RFC 9110 section 8.6)."""
-    head, end, body = response.partition(b"\r\n\r\n")
-    return _SAME_LENGTH.sub(rb"\1", head + end) + body
+    def _fail_head_too_large(self) -> None:
+        limits = f"{self._max_header} bytes or {MAX_HEADERS} fields, or a name in it over {MAX_NAME} bytes"
+        self._fail(f"the app's response header is over {limits}")
 
 
 def _keep_alive_timeout(field: bytes) -> float | None:

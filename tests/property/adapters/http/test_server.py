@@ -1,5 +1,7 @@
 """What must hold for any bytes: the server never breaks, and how they are cut into pieces changes nothing."""
 
+import re
+
 import h11
 import pytest
 from hypothesis import example, given
@@ -61,15 +63,8 @@ def test_a_malformed_request_is_refused_alike_however_it_is_cut(case) -> None:
 
     expected = b"" if case.status is None else b"HTTP/1.1 %d" % case.status
     assert status([case.raw]) == expected
-    byte_by_byte = status([case.raw[i : i + 1] for i in range(len(case.raw))])
-    if case.name in EARLIER_BY_BYTES:
-        assert byte_by_byte[9:10] == b"4"
-    else:
-        assert byte_by_byte == expected
+    assert status([case.raw[i : i + 1] for i in range(len(case.raw))]) == expected
 
-
-# Before their line is whole it cannot be known that it will also be of another version, or how long it will be.
-EARLIER_BY_BYTES = frozenset({"fields-too-long-together"})
 
 FRAGMENTS = st.sampled_from(
     [
@@ -191,5 +186,5 @@ def test_whatever_is_accepted_h11_accepts_alike(raw: bytes, mutation: tuple[int,
     middle = {"drop": b"", "double": raw[place : place + 1] * 2, "insert": extra + raw[place : place + 1]}[kind]
     mutated = raw[:place] + middle + raw[place + 1 :]
     seen, _ = requests_of([mutated])
-    if seen:
+    if seen and not re.search(rb"[ \t];", mutated):  # h11 rejects the whitespace that may precede a chunk extension
         assert_h11_agrees(mutated.removeprefix(b"\r\n"), seen[0])

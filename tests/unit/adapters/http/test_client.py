@@ -226,6 +226,9 @@ BAD = {
     "bad-length": response(b"Content-Length: abc"),
     "two-lengths": response(b"Content-Length: 1", b"Content-Length: 2", body=b"ab"),
     "bad-chunk": response(b"Transfer-Encoding: chunked", body=b"xyz\r\n"),
+    "chunk-with-bare-lf": response(b"Transfer-Encoding: chunked", body=b"3\nabc\n0\n\n"),
+    "chunk-extensions-without-end": response(b"Transfer-Encoding: chunked", body=b"3;" + b"a" * 2000),
+    "trailer-without-end": response(b"Transfer-Encoding: chunked", body=b"0\r\nA: " + b"a" * 70_000),
     "unknown-coding": response(b"Transfer-Encoding: gzip", body=b"abc"),
     "gzip-chunked": response(b"Transfer-Encoding: gzip, chunked", body=b"0\r\n\r\n"),
     "101": response(b"Connection: upgrade", b"Upgrade: websocket", status=b"101 Switching Protocols"),
@@ -360,8 +363,11 @@ def test_connections_are_kept_and_the_last_used_comes_first(run) -> None:
         OK + b"surplus",
         OK + OK,
         response(b"Content-Length: 2", b"Transfer-Encoding: chunked", body=b"2\r\nok\r\n0\r\n\r\n"),
+        response(
+            b"Connection: keep-alive", b"Transfer-Encoding: chunked", body=b"2\r\nok\r\n0\r\n\r\n", version=b"1.0"
+        ),
     ],
-    ids=["close", "http-1.0", "timeout-0", "surplus-bytes", "surplus-response", "both-lengths"],
+    ids=["close", "http-1.0", "timeout-0", "surplus-bytes", "surplus-response", "both-lengths", "chunked-1.0"],
 )
 def test_what_cannot_be_used_again_is_not(run, raw: bytes) -> None:
     async def scene() -> None:

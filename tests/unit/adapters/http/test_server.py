@@ -106,7 +106,8 @@ def test_bodies(run, raw: bytes, body: bytes | None) -> None:
         b"GET http://LOCALHOST:80/x HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"GET http://localhost/x HTTP/1.0\r\n\r\n",
         b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"GET / HTTP/1.1\r\nHost:\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a_b%2Ec:65535\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: [::FFFF:1.2.3.4]:\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: [::1]:3600\r\n\r\n",
         b'GET /"<>\\^`{|} HTTP/1.1\r\nHost: v2.orders.mesh\r\n\r\n',
         b"CONNECT other:443 HTTP/1.1\r\nHost: other:443\r\n\r\n",
@@ -309,7 +310,7 @@ def test_refusals_are_problems(run) -> None:
                 assert answer.get(b"meshq-error") == b"too-large"
                 assert json.loads(answer.body)["code"] == "too-large"
             async with connected(port) as peer:
-                peer.send(get(b"/", b"Transfer-Encoding: gzip\r\n"))
+                peer.send(get(b"/", b"Transfer-Encoding: gzip, chunked\r\n"))
                 problem = json.loads((await peer.answer()).body)
                 assert problem["status"] == 501
                 assert problem["code"] == "bad-request"

@@ -143,7 +143,6 @@ async def test_host_ports_never_serve_the_sidecar_api(harness: Harness) -> None:
     for target, host in [
         ("/v1/self", "localhost"),
         ("/v1/self", "127.0.0.1:80"),
-        ("/v1/self", ""),
         ("/v1/call/orders/", "localhost"),
         ("http://localhost/v1/self", "localhost"),
     ]:
