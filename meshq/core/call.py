@@ -22,6 +22,7 @@ from meshq.core.http import (
     HttpResponse,
     carry,
     carry_response,
+    is_host,
     is_path,
 )
 from meshq.core.message import MAX_KEY, Fault, Response
@@ -141,8 +142,10 @@ def read_call(
     if len(request.method) > MAX_METHOD:
         raise refuse(Code.BAD_REQUEST, f"the method is longer than {MAX_METHOD} characters")
     headers, control, noted = carried or carry(request.headers)
-    if b"meshq-host" in control:
-        headers = [(b"Host", control[b"meshq-host"]), *(field for field in headers if field[0].lower() != b"host")]
+    if (host := control.get(b"meshq-host")) is not None:
+        if not is_host(host):
+            raise refuse(Code.BAD_HEADER, f"Meshq-Host: {_text(host)!r} is not a host name with an optional port")
+        headers = [(b"Host", host), *(field for field in headers if field[0].lower() != b"host")]
     elif b"host" not in noted:  # HTTP/1.0, or the SDK's link
         headers = [(b"Host", b"localhost"), *headers]
     selector, timeout_ms, deadline_ms, key, priority = _controlled(control) if control else (None, None, None, "", None)
