@@ -20,6 +20,7 @@ import typer
 
 from meshq.cli import reach
 from meshq.cli.exits import BAD_SETTINGS, FAILED, UNREACHABLE, leave, leaving_on_bad_settings
+from meshq.cli.given import reject_ignored
 from meshq.control import USUAL
 from meshq.core.hosts import is_loopback
 from meshq.core.http import HttpRequest, HttpResponse
@@ -154,6 +155,8 @@ def major_of(row: dict[str, Any]) -> str:
 
 def signals_reached(signals: str | None, control: str | None) -> AbstractContextManager[reach.Reach]:
     """Connects to `meshq signals` if its URL is given, otherwise to the mesh."""
+    if signals:
+        reject_ignored("with --signals", {"--control": control})
     url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))
     return reached(url, _server) if url else reached(control)
 

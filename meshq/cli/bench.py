@@ -9,7 +9,7 @@ import typer
 from meshq.cli.asking import choose, reached
 from meshq.cli.call import Address, AppPath, Method, request_of
 from meshq.cli.exits import BAD_SETTINGS, FAILED, leave
-from meshq.cli.given import Data, Fields, duration_option, some_time
+from meshq.cli.given import Data, Fields, duration_option, reject_ignored, some_time
 from meshq.cli.reach import ControlApi, MeshAway, Reach
 from meshq.cli.show import AsFormat, ControlUrl, Format, progress, write
 from meshq.cli.tables import Columns, Table, table
@@ -45,6 +45,8 @@ def bench(
     You see the rate, the latency and the failures. The service's app gets every call. With --rate the latency counts from the
     moment at which a call was due. Exits with 1 if no call succeeded.
     """
+    if sidecar:
+        reject_ignored("with --sidecar", {"--control": control})
     asked = request_of(path, method, data, headers)
     target = f"/v1/call/{quote(address, safe='@,=~^')}".encode() + asked.target
     seconds = parse_duration_ms(duration) / 1000

@@ -11,6 +11,7 @@ import typer
 from meshq.cli import reach
 from meshq.cli.asking import ask, choose, request
 from meshq.cli.exits import FAILED, UNREACHABLE, leave
+from meshq.cli.given import reject_ignored
 from meshq.cli.show import AsFormat, ControlUrl, Format, write_document
 from meshq.cli.tables import clean_text
 from meshq.core.findings import Finding, Health
@@ -23,8 +24,12 @@ URLS = ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL")
 
 def check(
     pre: Annotated[bool, typer.Option("--pre", help="Check only what a mesh needs, before there is one.")] = False,
-    services: Annotated[int, typer.Option(metavar="N", min=1, help="With --pre: the planned number of services.")] = 10,
-    pods: Annotated[int, typer.Option(metavar="M", min=1, help="With --pre: the planned number of pods.")] = 30,
+    services: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="With --pre: the planned number of services. Default: 10.")
+    ] = None,
+    pods: Annotated[
+        int | None, typer.Option(metavar="M", min=1, help="With --pre: the planned number of pods. Default: 30.")
+    ] = None,
     output: AsFormat = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
@@ -36,7 +41,9 @@ def check(
     """
     from meshq.control.checkup import Size
 
-    size = Size(services, pods)
+    if not pre:
+        reject_ignored("without --pre", {"--services": services, "--pods": pods})
+    size = Size(services or 10, pods or 30)
     found: dict[str, list[Finding]] = {}
     if _is_in_cluster(control):
         from meshq.cli import kubectl

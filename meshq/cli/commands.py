@@ -8,7 +8,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.cli import reach, tables
 from meshq.cli.asking import ask, reached, request, segment
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import checked, duration_option, some_time
+from meshq.cli.given import checked, duration_option, reject_ignored, some_time
 from meshq.cli.show import AGAIN_AFTER, AsFormat, ControlUrl, Format, tell
 from meshq.core.units import parse_duration_ms
 
@@ -76,7 +76,9 @@ def drain(
             help="Wait until the instance has nothing in flight or is gone. Exits with 1 if that takes longer than --timeout.",
         ),
     ] = False,
-    timeout: Annotated[str, duration_option(help="The longest that --wait waits.", check=some_time)] = "60s",
+    timeout: Annotated[
+        str | None, duration_option(help="The longest that --wait waits. Default: 60s.", check=some_time)
+    ] = None,
     output: AsFormat = Format.TABLE,
     control: ControlUrl = None,
 ) -> None:
@@ -84,10 +86,12 @@ def drain(
 
     The instance takes nothing more until its process is restarted.
     """
+    if not wait:
+        reject_ignored("without --wait", {"--timeout": timeout})
     with reached(control) as way:
         found = _order(way, instance, "drain", service, {})
         if wait:
-            _wait(way, found, parse_duration_ms(timeout) / 1000, SystemClock())
+            _wait(way, found, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
     tell(found, f"{_name(found)} is {'drained' if wait else 'told to drain'}", output)
 
 

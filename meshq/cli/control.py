@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from meshq.cli.exits import BAD_SETTINGS, UNREACHABLE, leave, leaving_on_bad_settings
-from meshq.cli.given import checked, listen_option, port_option
+from meshq.cli.given import checked, listen_option, port_option, reject_ignored
 from meshq.control import PORT
 from meshq.control.tokens import Tokens, parse_secrets
 from meshq.core.names import bare_host, check_service
@@ -46,6 +46,8 @@ def control(
     enough, and without that one anybody may. SIGTERM ends the API.
     """
     if context.invoked_subcommand is not None:
+        given = {"--port": port != PORT, "--listen": listen != "127.0.0.1", "--allow-host": bool(allow_host)}
+        reject_ignored(f"on `meshq control {context.invoked_subcommand}`", given)
         return
     import uvloop
 

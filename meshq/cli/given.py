@@ -3,7 +3,7 @@
 import ipaddress
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date
 from pathlib import Path
@@ -44,6 +44,13 @@ def checked(parse: Callable[[str], object]) -> Callable[[str | None], str | None
         return text
 
     return check
+
+
+def reject_ignored(reason: str, options: Mapping[str, object]) -> None:
+    """Exits with a usage error if one of `options` (name -> value) was given. `reason` says when it has no effect."""
+    for name, value in options.items():
+        if value is not None and value is not False:
+            raise typer.BadParameter(f"has no effect {reason}", param_hint=name)
 
 
 def some_time(text: str) -> None:

@@ -53,7 +53,7 @@ def uninstall(namespace: Namespace = "meshq", files: Files = None, settings: Set
     """
     from ruamel.yaml import YAML
 
-    found = list(YAML(typ="safe").load_all(_manifests(namespace, files, [*(settings or ()), *ANY_SERVERS])))
+    found = list(YAML(typ="safe").load_all(_manifests(namespace, files, settings, names_only=True)))
     # The webhook's configuration goes first: without its server it would block new pods.
     for each in sorted(found, key=lambda each: each["kind"] != "MutatingWebhookConfiguration"):
         metadata = {name: each["metadata"][name] for name in ("name", "namespace") if name in each["metadata"]}
@@ -62,9 +62,6 @@ def uninstall(namespace: Namespace = "meshq", files: Files = None, settings: Set
     for left in LEFT:
         typer.echo(f"meshq: {left.format(namespace=namespace)}", err=True)
 
-
-ANY_SERVERS = ("brokerUrl=amqp://any", "registryUrl=redis://any")
-"""No resource is named after these values, so `uninstall` does not need the real ones."""
 
 LEFT = (
     "these stay, for you to take away:",
@@ -75,12 +72,12 @@ LEFT = (
 )
 
 
-def _manifests(namespace: str, files: list[str] | None, settings: list[str] | None) -> str:
+def _manifests(namespace: str, files: list[str] | None, settings: list[str] | None, *, names_only: bool = False) -> str:
     from meshq.kube.install import manifests
 
     given = [map_of(file, "--values", "{brokerUrl: amqp://rabbitmq.infra}") for file in files or ()]
     with leaving_on_bad_settings():
-        return manifests(namespace, *given, *map(_set, settings or ()))
+        return manifests(namespace, *given, *map(_set, settings or ()), names_only=names_only)
 
 
 def _set(setting: str) -> dict[str, Any]:

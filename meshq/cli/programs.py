@@ -160,9 +160,8 @@ def gateway(
         account = None if sources.config.kubernetes is None else _account()
     except ClusterFault as fault:
         leave(BAD_SETTINGS, f"{config}: kubernetes: {fault}")
-    environment = {"MESHQ_SERVICE": SERVICE, "MESHQ_SERVICE_VERSION": __version__, **os.environ, "MESHQ_APP_PORT": ""}
     with leaving_on_bad_settings():
-        settings = with_instance(load(environment))
+        settings = with_instance(load(os.environ, service=SERVICE, service_version=__version__))
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each waiting client holds a connection
     everywhere = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)

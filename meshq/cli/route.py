@@ -227,6 +227,13 @@ def _weight(text: str) -> tuple[str, int]:
     return version.strip(), int(share)
 
 
+def _weights(options: list[str], _: Any) -> dict[str, int]:
+    weights = dict(map(_weight, options))
+    if len(weights) < len(options):
+        raise typer.BadParameter("a version is named twice: give each version one weight", param_hint="--weight")
+    return weights
+
+
 def _mirror(said: str, _: Any) -> dict[str, Any]:
     version, _equals, percent = said.partition("=")
     try:
@@ -248,7 +255,7 @@ def _deprecated(said: list[str], present: Any) -> dict[str, Any]:
 
 
 _READERS: dict[str, Callable[[Any, Any], Any]] = {
-    "weights": lambda said, _: dict(map(_weight, said)),
+    "weights": _weights,
     "sticky": lambda said, _: said if ":" in said else f"header:{said}",
     "mirror": _mirror,
     "deprecated": _deprecated,

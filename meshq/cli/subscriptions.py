@@ -7,6 +7,7 @@ import typer
 
 from meshq.cli import tables
 from meshq.cli.asking import ask, reached, request, segment
+from meshq.cli.given import reject_ignored
 from meshq.cli.show import AsFormat, ControlUrl, DryRun, Format, Watch, show_view, tell
 from meshq.core.units import counted
 
@@ -33,9 +34,11 @@ def subscriptions(
     """
     match words or []:
         case [] | [_]:
+            reject_ignored("without `remove`", {"--dry-run": dry_run})
             query = {"service": words[0] if words else None}
             show_view(control, "/v1/subscriptions", query, tables.subscriptions, output, watch)
         case ["remove", service, name]:
+            reject_ignored("with `remove`", {"--watch": watch})
             _remove(control, service, name, output, dry_run=dry_run)
         case _:
             raise typer.BadParameter("give nothing, a SERVICE, or: remove SERVICE NAME")

@@ -132,6 +132,7 @@ async def run(given: ControlSettings, listen: str, port: int, hosts: Sequence[st
     """Serve on `listen` and `port` until SIGTERM. `hosts` are further names of this machine. Raises BadSettings."""
     settings = given.server
     logs.configure(settings.log_level, settings.log_format)
+    servers.warn_about_unused(os.environ, "meshq control")
     stop = told_to_stop()
     beyond = listen != "localhost" and not ipaddress.ip_address(listen).is_loopback
     names = frozenset(host.lower() for host in hosts)

@@ -281,6 +281,8 @@ def doubts(policy: Policy, majors: Collection[int]) -> list[str]:
     ]
     if policy.fallback and policy.when_absent is not WhenAbsent.FALLBACK:
         found.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
+    if policy.sticky and not policy.weights:
+        found.append("sticky has no effect without weights")
     if policy.current is not None and policy.weights:
         found.append("weights turn current off (--unset weights removes them)")
     return found

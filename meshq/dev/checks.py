@@ -107,6 +107,8 @@ def _ports(units: Iterable[PlannedReplica], control_port: int) -> Iterator[_Port
         yield _Port("127.0.0.1", unit.dns_port, f"its mesh DNS, {unit.label}", f"sidecarPort of {service}")
         for port in unit.intercept:
             yield _Port("127.0.0.1", port, f"intercepted for {unit.label}", f"intercept of {service}")
+        for port in unit.settings.host_ports:
+            yield _Port("127.0.0.1", port, f"a host port of {unit.label}", f"sidecar.hostPorts of {service}")
         if unit.port is not None:
             yield _Port("127.0.0.1", unit.port, f"the app {unit.label}", f"port of {service}")
 

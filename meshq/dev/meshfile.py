@@ -3,7 +3,8 @@
 The text under a field is its description in docs/mesh-yaml.md: `make pages` writes it there."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -21,8 +22,8 @@ from meshq.core.subscription_parsing import parse_short, twice
 from meshq.core.subscriptions import Subscription
 from meshq.dev.process import Restart
 from meshq.settings import BadSettings, SettingFault, yaml_file
-from meshq.settings.rules import BROKER_SCHEMES, REGISTRY_SCHEMES
-from meshq.settings.yaml_file import Document, StrictModel
+from meshq.settings.rules import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, read_values
+from meshq.settings.yaml_file import Document, StrictModel, did_you_mean
 
 MAX_REPLICAS = 50
 """For one app."""
@@ -38,6 +39,20 @@ SHAPES = {
     "mesh": "give lower-case letters, digits and hyphens, at most 40",
     "health": "give a path such as /healthz",
 }
+
+
+APP_KEYS = {
+    "service": "service",
+    "service_version": "version",
+    "app_port": "port",
+    "app_health": "health",
+    "port": "sidecarPort",
+    "intercept": "intercept",
+    "subscribe": "subscribe",
+}
+"""Field of Settings -> the key of the app that sets the same thing."""
+SHARED_KEYS = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry"}
+"""Field of Settings -> the top-level key that sets it for all sidecars."""
 
 
 def _service(text: str) -> str:
@@ -87,6 +102,15 @@ def _url(schemes: tuple[str, ...], example: str) -> AfterValidator:
             return "embedded:"
         if text.partition("://")[0] not in schemes or "://" not in text:
             raise ValueError(f"is embedded, or a URL such as {example}")
+        # Imported late, because the parsers load the client libraries.
+        if schemes is BROKER_SCHEMES:
+            from meshq.adapters.amqp import url as amqp_url
+
+            amqp_url.parse(text)
+        else:
+            from meshq.adapters.redis import url as redis_url
+
+            redis_url.parse(text)
         return text
 
     return AfterValidator(check)
@@ -96,6 +120,15 @@ BrokerUrl = Annotated[str, _url(BROKER_SCHEMES, "amqp://user:password@host/vhost
 RegistryUrl = Annotated[str, _url(REGISTRY_SCHEMES, "redis://host:6379/0")]
 Text = Annotated[str, BeforeValidator(yaml_file.text)]
 ListenPort = Annotated[int, Field(ge=1, le=65535)]
+
+
+@dataclass(frozen=True, slots=True)
+class SidecarBlock:
+    """The `sidecar:` block of an app. Both maps have fields of Settings as keys."""
+
+    values: Mapping[str, Any] = field(default_factory=dict)
+    """The parsed settings."""
+    lines: Mapping[str, int | None] = field(default_factory=dict)
 
 
 class App(StrictModel):
@@ -126,7 +159,10 @@ class App(StrictModel):
     env: dict[Annotated[str, AfterValidator(_variable_name)], Annotated[str, BeforeValidator(_variable)]] = Field(
         default_factory=dict
     )
-    """Environment variables of the app, besides those that `meshq dev` was started with."""
+    """Environment variables of the app, besides those that `meshq dev` was started with. They do not reach the
+    sidecar."""
+    sidecar: SkipValidation[SidecarBlock] = SidecarBlock()
+    """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
     restart: Restart = Restart.ON_FAILURE
     """When to restart a command that has ended. Replicas of an app with `scale` are always restarted."""
     scale: ScalingPolicy | None = None
@@ -204,12 +240,59 @@ def _apps(document: Document, faults: list[SettingFault]) -> Iterator[App]:
         if not isinstance(entry, dict):
             faults.append(document.fault(("apps", index), "is not a map with service, version and command"))
             continue
+        written_keys = {key for key, value in entry.items() if value is not None}
         entry["subscribe"] = _subscriptions(entry.get("subscribe"), document, index, faults)
         entry["scale"] = _scale(entry, document, index, faults)
+        entry["sidecar"] = _sidecar(entry.get("sidecar"), document, index, faults)
         try:
-            yield App.model_validate(entry)
+            app = App.model_validate(entry)
         except ValidationError as error:
             faults += document.faults(error, App, ("apps", index), SHAPES)
+        else:
+            yield _merge_sidecar(app, index, written_keys, faults)
+
+
+def _sidecar(block: Any, document: Document, app: int, faults: list[SettingFault]) -> SidecarBlock:
+    """Parsed like the sidecar's own settings file."""
+    base = ("apps", app, "sidecar")
+    if block is not None and not isinstance(block, dict):
+        faults.append(document.fault(base, "give a map such as {appTimeout: 10m, appConcurrency: 1}"))
+        return SidecarBlock()
+    names_by_key = {camel_case(name): name for name in RULES}
+    values: dict[str, Any] = {}
+    lines = {}
+    for key, value in (block or {}).items():
+        name, errors = names_by_key.get(key), list[SettingFault]()
+        if name is None:
+            hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
+            errors.append(SettingFault("", f"no such setting{hint}"))
+        elif name in SHARED_KEYS:
+            errors.append(SettingFault("", f"all apps share it: set `{SHARED_KEYS[name]}:` at the top of the file"))
+        else:
+            values |= read_values({name: value}, errors)
+            lines[name] = document.line((*base, key))
+            if name in ("port", "admin_port", "dns_port") and values.get(name) == 0:
+                errors.append(SettingFault("", "`meshq dev` must know the port in advance: give one above 0"))
+        faults += [document.fault((*base, key), error.message) for error in errors]
+    return SidecarBlock(values, lines)
+
+
+def _merge_sidecar(app: App, index: int, written_keys: set[str], faults: list[SettingFault]) -> App:
+    """Copies the settings in `sidecar:` that are also keys of the app to those keys."""
+    fields = {info.alias: name for name, info in App.model_fields.items()}
+    update = {}
+    for name, value in app.sidecar.values.items():
+        key, message = APP_KEYS.get(name), ""
+        if key in written_keys and getattr(app, fields[key]) != value:
+            message = f"conflicts with the app's `{key}:`, which sets the same thing: remove it from `sidecar:`"
+        elif key is not None:
+            update[fields[key]] = value
+        elif name == "instance" and app.at_most > 1:
+            message = "each replica needs its own instance id: remove it, or run one replica"
+        if message:
+            at = place(app, index, f"sidecar.{camel_case(name)}")
+            faults.append(SettingFault(at, message, app.sidecar.lines[name]))
+    return app.model_copy(update=update)
 
 
 def _scale(entry: dict[str, Any], document: Document, app: int, faults: list[SettingFault]) -> ScalingPolicy | None:

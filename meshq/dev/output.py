@@ -15,8 +15,12 @@ import queue
 import sys
 import threading
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TextIO
+
+from meshq.logs import JsonLines
+from meshq.settings import Settings
+from meshq_sidecar.api import access_log
 
 WAITING = 10_000
 """Lines that may wait to be written."""
@@ -99,31 +103,47 @@ class Output:
 
 
 class ToOutput(logging.Handler):
-    """Logs of the sidecars in this process, under the name of their app."""
+    """Logs of the sidecars in this process, under the name of their app.
 
-    def __init__(self, output: Output) -> None:
+    Args:
+        output: The terminal.
+        sidecars: Label -> the settings of that sidecar, for its log level and format.
+        level: The log level of the runner itself.
+    """
+
+    def __init__(self, output: Output, sidecars: Mapping[str, Settings], level: str) -> None:
         super().__init__()
         self._output = output
+        names = {label: settings.log_level for label, settings in sidecars.items()} | {RUNNER: level}
+        self.levels = {label: logging.getLevelNamesMapping()[name.upper()] for label, name in names.items()}
+        self._json = {label for label, settings in sidecars.items() if settings.log_format == "json"}
 
     def emit(self, record: logging.LogRecord) -> None:
+        label = speaker.get()
+        if record.levelno < self.levels.get(label, self.levels[RUNNER]) and record.name != access_log.logger.name:
+            return
+        if label in self._json:
+            self._output.said(label, JsonLines().format(record), record.levelno >= logging.WARNING)
+            return
         said = record.getMessage()
         if is_wrong := record.levelno >= logging.WARNING:
             said = f"{record.levelname.lower()}: {said}"
-        self._output.said(speaker.get(), said, is_wrong)
+        self._output.said(label, said, is_wrong)
         if record.exc_info:
             for line in logging.Formatter().formatException(record.exc_info).splitlines():
-                self._output.said(speaker.get(), line, True)
+                self._output.said(label, line, True)
 
 
 @contextlib.asynccontextmanager
-async def terminal(labels: Iterable[str], on_closed: Callable[[], object]) -> AsyncIterator[Output]:
+async def terminal(sidecars: Mapping[str, Settings], on_closed: Callable[[], object]) -> AsyncIterator[Output]:
     """The Output on standard output. It gets the log of this process too, until the block ends."""
     colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-    output = Output(sys.stdout, labels, colour, on_closed)
+    output = Output(sys.stdout, sidecars, colour, on_closed)
     root = logging.getLogger()
     before = root.handlers[:], root.level
-    root.handlers = [ToOutput(output)]
-    root.setLevel(os.environ.get("MESHQ_LOG_LEVEL", "warning").upper())
+    handler = ToOutput(output, sidecars, os.environ.get("MESHQ_LOG_LEVEL") or "warning")
+    root.handlers = [handler]
+    root.setLevel(min(handler.levels.values()))
     logging.getLogger("pika").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     try:

@@ -1,20 +1,23 @@
 """Turns mesh.yaml into a plan: each app's ports, environment and terminal label. Only checks.py probes the machine."""
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from meshq.core import names
 from meshq.core.instances import Current
+from meshq.core.names import EventAddress
 from meshq.core.scaling.values import ScalingPolicy
 from meshq.core.selectors import Address, major_selector
 from meshq.core.subscriptions import Existing, Mode, Pattern
-from meshq.dev.meshfile import NOT_HERE, App, MeshFile, place
-from meshq.settings import BadSettings, SettingFault
+from meshq.dev import sidecars
+from meshq.dev.meshfile import App, MeshFile, place
+from meshq.dev.process import Restart
+from meshq.settings import BadSettings, SettingFault, Settings
+from meshq.settings.rules import camel_case
 
 FIRST_PORT = 3600
 STEP = 10
@@ -24,14 +27,9 @@ run, and below the ephemeral range, so no outgoing connection takes it during a 
 """
 MAX_PORT = 65535
 
-FOR_ALL_SIDECARS = (
-    "MESHQ_APP_CONCURRENCY", "MESHQ_APP_HOST", "MESHQ_APP_TIMEOUT", "MESHQ_DRAIN_TIMEOUT", "MESHQ_LOG_LEVEL", "MESHQ_MAX_BODY", "MESHQ_MAX_HEADER",
-    "MESHQ_ORDERED", "MESHQ_ORIGINS", "MESHQ_PASSTHROUGH", "MESHQ_RETRY", "MESHQ_TLS_CA", "MESHQ_TLS_CERT", "MESHQ_TLS_KEY",
-)  # fmt: skip
-"""Settings that every sidecar gets from the environment of `meshq dev`."""
 NO_PROXY = "localhost,127.0.0.1"
-USUAL_APP_TIMEOUT = "60s"
-"""The default of MESHQ_APP_TIMEOUT."""
+FOR_ALL_APPS = ("MESHQ_HEALTH_TIMEOUT", "MESHQ_TOKEN")
+"""The only `MESHQ_*` variables that apps inherit from `meshq dev`."""
 
 FreePort = Callable[[int, frozenset[int]], int]
 """Returns a free port outside the given set, the preferred one if possible."""
@@ -56,7 +54,7 @@ class PlannedReplica:
     urls: Mapping[str, str]
     """Variable -> the URL of another service."""
     environment: Mapping[str, str]
-    sidecar_environment: Mapping[str, str]
+    settings: Settings
 
     @property
     def shared_ports(self) -> Mapping[int, Address]:
@@ -65,11 +63,11 @@ class PlannedReplica:
 
     @property
     def admin_port(self) -> int:
-        return self.sidecar_port + 1
+        return self.settings.admin_port
 
     @property
     def dns_port(self) -> int:
-        return self.sidecar_port + 2
+        return self.settings.dns_port
 
     @property
     def at_start(self) -> bool:
@@ -103,6 +101,8 @@ class Plan:
     """0 for a free one."""
     units: tuple[PlannedReplica, ...]
     warnings: tuple[str, ...]
+    drain_seconds: float
+    """The longest drain timeout that the user configured; 0 if there is none."""
 
     @property
     def by_app(self) -> list[tuple[PlannedReplica, ...]]:
@@ -132,11 +132,8 @@ def make_plan(
     sidecar_ports = _sidecar_ports(mesh.apps)
     claims = _claims(mesh.apps, sidecar_ports, control_port)
     faults = _port_faults(mesh.apps, claims)
-    faults += [
-        SettingFault(name, f"{NOT_HERE}; unset it")
-        for name in ("MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE")
-        if environment.get(name, "").lower() not in ("", "0", "false", "off", "no")
-    ]
+    inherited = sidecars.inherited_settings(environment, faults)
+    faults += _instance_faults(mesh.apps)
     faults += _subscription_faults(mesh)
     faults += _scale_faults(mesh.apps)
     if faults:
@@ -144,6 +141,7 @@ def make_plan(
     taken = {port for _, port in claims}
     labels = iter(_labels(mesh.apps))
     units: list[PlannedReplica] = []
+    warnings = [*map(str, sidecars.environment_warnings(environment)), *_warnings(mesh)]
     for index, app in enumerate(mesh.apps):
         for replica, sidecar_port in enumerate(sidecar_ports[index]):
             own = app.port if replica == 0 else None
@@ -153,6 +151,11 @@ def make_plan(
             intercept = dict(app.intercept) if replica == 0 else {}
             urls, opened = _ways_to_others(mesh.apps, app, sidecar_port, free_port, taken)
             intercept |= opened
+            configured = sidecars.configured_settings(app, inherited, folder, replica) | {"intercept": intercept}
+            settings = _settings(mesh, app, configured, _own_ports(app, replica, sidecar_port), port)
+            if replica == 0:
+                faults += sidecars.setting_faults(app, index, settings)
+                warnings += map(str, sidecars.app_warnings(mesh, app, index, settings))
             units.append(
                 PlannedReplica(
                     *next(labels),
@@ -165,10 +168,24 @@ def make_plan(
                     intercept,
                     urls,
                     _app_environment(app, environment, port, sidecar_port, urls),
-                    _sidecar_environment(mesh, app, environment, port, sidecar_port),
+                    settings,
                 )
             )
-    return Plan(mesh.mesh, mesh.broker, mesh.registry, control_port, tuple(units), tuple(_warnings(mesh)))
+    if faults:
+        raise BadSettings(list(dict.fromkeys(faults)))  # an inherited setting has the same error for every app
+    drain = max(values.get("drain_timeout", 0) for values in (inherited, *(app.sidecar.values for app in mesh.apps)))
+    return Plan(
+        mesh.mesh, mesh.broker, mesh.registry, control_port, tuple(units), tuple(dict.fromkeys(warnings)), drain
+    )
+
+
+def _own_ports(app: App, replica: int, sidecar_port: int) -> dict[str, int]:
+    """Field of Settings -> port. The admin and DNS ports follow the sidecar's port, unless `sidecar:` sets them."""
+    ports = {"port": sidecar_port}
+    for offset, name in enumerate(("admin_port", "dns_port"), 1):
+        first = app.sidecar.values.get(name)
+        ports[name] = sidecar_port + offset if first is None else first + STEP * replica
+    return ports
 
 
 def _sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
@@ -207,8 +224,13 @@ def _claims(apps: tuple[App, ...], sidecar_ports: list[list[int]], control_port:
     claims = [("the control API (--control-port)", control_port)] if control_port else []
     for index, app in enumerate(apps):
         at = place(app, index, "sidecarPort")
-        for port in sidecar_ports[index]:
-            claims += [(at, port), (f"{at} + 1", port + 1), (f"{at} + 2", port + 2)]
+        for replica, sidecar_port in enumerate(sidecar_ports[index]):
+            for name, port in _own_ports(app, replica, sidecar_port).items():
+                if name in app.sidecar.values:
+                    claims.append((place(app, index, f"sidecar.{camel_case(name)}"), port))
+                else:
+                    claims.append((at if name == "port" else f"{at} + {port - sidecar_port}", port))
+        claims += [(place(app, index, "sidecar.hostPorts"), port) for port in app.sidecar.values.get("host_ports", ())]
         claims += [(place(app, index, f"intercept.{port}"), port) for port in app.intercept]
         if app.port:
             claims.append((place(app, index, "port"), app.port))
@@ -235,6 +257,14 @@ def _port_faults(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[S
                 SettingFault(claimed[-1], f"port {port} is also {', '.join(claimed[:-1])}: give each its own")
             )
     return faults
+
+
+def _instance_faults(apps: tuple[App, ...]) -> Iterable[SettingFault]:
+    ids = [(app.service, app.sidecar.values.get("instance")) for app in apps]
+    for index, app in enumerate(apps):
+        if ids[index][1] is not None and ids[index] in ids[:index]:
+            message = f"another app of {app.service} has this instance id: give each its own"
+            yield SettingFault(place(app, index, "sidecar.instance"), message, app.sidecar.lines["instance"])
 
 
 def _subscription_faults(mesh: MeshFile) -> Iterable[SettingFault]:
@@ -277,6 +307,10 @@ def _warnings(mesh: MeshFile) -> Iterable[str]:
     for app in mesh.apps:
         if app.scale is not None and "replicas" in app.model_fields_set:
             yield f"replicas of {app.service}: scale decides how many there are, so it has no effect"
+        if app.scale is not None and "restart" in app.model_fields_set and app.restart is not Restart.ALWAYS:
+            yield f"restart of {app.service}: replicas of an app with scale are always restarted, so it has no effect"
+        if app.health and not app.serves:
+            yield f"health of {app.service}: with port: 0 there is no port to probe, so it has no effect"
         for port, address in app.intercept.items():
             if address.service not in services:
                 yield f"intercept {port} of {app.service}: no app in this file is called {address.service}"
@@ -286,6 +320,11 @@ def _app_environment(
     app: App, environment: Mapping[str, str], port: int | None, sidecar_port: int, urls: dict[str, str]
 ) -> dict[str, str]:
     made = {name: value for name, value in environment.items() if not name.startswith("MESHQ_") and name != "PORT"}
+    made |= {name: environment[name] for name in FOR_ALL_APPS if name in environment}
+    # The SDK needs both tokens of its sidecar.
+    for variable, name in (("MESHQ_TOKEN", "api_token"), ("MESHQ_APP_TOKEN", "app_token")):
+        if name in app.sidecar.values:
+            made[variable] = app.sidecar.values[name]
     url = f"http://127.0.0.1:{sidecar_port}"
     made |= {"PYTHONUNBUFFERED": "1", "MESHQ_URL": url}
     if port is not None:
@@ -300,40 +339,31 @@ def _app_environment(
     return made | urls | app.env
 
 
-def _sidecar_environment(
-    mesh: MeshFile, app: App, environment: Mapping[str, str], port: int | None, sidecar_port: int
-) -> dict[str, str]:
-    made = {name: environment[name] for name in FOR_ALL_SIDECARS if name in environment}
-    made.setdefault("MESHQ_ORIGINS", "local")
-    made |= {
-        "MESHQ_SERVICE": app.service,
-        "MESHQ_SERVICE_VERSION": str(app.version),
-        "MESHQ_MESH": mesh.mesh,
-        "MESHQ_BROKER_URL": mesh.broker,
-        "MESHQ_REGISTRY_URL": mesh.registry,
-        "MESHQ_APP_HEALTH": app.health,
-        "MESHQ_PORT": str(sidecar_port),
-        "MESHQ_ADMIN_PORT": str(sidecar_port + 1),
-        "MESHQ_DNS_PORT": str(sidecar_port + 2),
+def _settings(
+    mesh: MeshFile, app: App, configured: dict[str, Any], own_ports: dict[str, int], port: int | None
+) -> Settings:
+    # Every sidecar declares the logs, because a log holds only the events published after its creation.
+    logged = [*_logged_events(mesh), *configured.get("log_events", ())]
+    planned = {
+        "service": app.service,
+        "service_version": app.version,
+        "mesh": mesh.mesh,
+        "broker_url": mesh.broker,
+        "registry_url": mesh.registry,
+        "app_port": port,
+        "app_health": app.health,
+        "subscribe": app.subscribe,
+        "log_events": tuple(dict.fromkeys(logged)),
     }
-    if logged := [*_replayed(mesh), *filter(None, [environment.get("MESHQ_LOG_EVENTS")])]:
-        # Every sidecar declares the logs, because a log holds only the events published after its creation.
-        made["MESHQ_LOG_EVENTS"] = ",".join(logged)
-    if app.subscribe:
-        made["MESHQ_SUBSCRIBE"] = json.dumps([subscription.as_json() for subscription in app.subscribe])
-    if port is not None:
-        made["MESHQ_APP_PORT"] = str(port)
-    if app.scale is not None:
-        # A replica that is no longer needed may finish its messages, however long they take.
-        made.setdefault("MESHQ_DRAIN_TIMEOUT", made.get("MESHQ_APP_TIMEOUT", USUAL_APP_TIMEOUT))
-    return made
+    return Settings(**configured | planned | own_ports)
 
 
-def _replayed(mesh: MeshFile) -> list[str]:
-    subscriptions = [subscription for app in mesh.apps for subscription in app.subscribe]
-    return sorted(
-        {str(each.events) for each in subscriptions if each.mode is Mode.REPLAY and isinstance(each.events, Pattern)}
-    )
+def _logged_events(mesh: MeshFile) -> Iterable[EventAddress]:
+    for app in mesh.apps:
+        yield from app.sidecar.values.get("log_events", ())
+        for each in app.subscribe:
+            if each.mode is Mode.REPLAY and isinstance(each.events, Pattern):
+                yield names.parse_event(str(each.events))
 
 
 # --- how an app finds other services ----------------------------------------------------------------------------------

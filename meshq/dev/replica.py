@@ -212,8 +212,8 @@ class Replica:
 
     async def _until_answers(self, port: int, health: str) -> None:
         """Wait until the app answers at its port, or until its sidecar saw its link end and come back."""
-        was_away, host = False, self.unit.sidecar_environment.get("MESHQ_APP_HOST", "")
-        while not (await probe(port, health, PROBE_SECONDS, host)).healthy:
+        was_away, settings = False, self.unit.settings
+        while not (await probe(port, health, PROBE_SECONDS, settings.app_host, settings.app_token)).healthy:
             is_away = bool(self.sidecar.faults)
             if was_away and not is_away:
                 return

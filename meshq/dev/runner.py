@@ -20,7 +20,7 @@ from meshq.dev.plan import Plan, PlannedReplica
 from meshq.dev.process import ENDED_BY_US, Guard
 from meshq.dev.replica import WATCH_EVERY, Replica, Replicas
 from meshq.dev.scaling import ReplicaScaler
-from meshq.dev.servers import Servers, settings_of
+from meshq.dev.servers import Servers
 from meshq.dev.state import AlreadyRunning, Folder, Running
 from meshq.ports import RegistryAway
 from meshq.scaling.on_demand import OnDemand
@@ -74,7 +74,7 @@ class Runner:
     async def run(self) -> int:
         """Returns the exit code. Raises BadSettings if the run cannot start."""
         stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
-        async with terminal([unit.label for unit in self._plan.units], stop) as self._output:
+        async with terminal({unit.label: unit.settings for unit in self._plan.units}, stop) as self._output:
             async with AsyncExitStack() as stack:
                 with _faults():
                     await self._start(stack)
@@ -104,8 +104,6 @@ class Runner:
         await self._check_ports(folder.left_behind)
         await self._guard.start()
         stack.push_async_callback(self._guard.close)
-        for unit in self._plan.units:
-            settings_of(unit)  # so that a fault in one is found before anything runs
         there = servers.connect(self._plan, folder.path, self._clock, stack)
         self._replicas = Replicas(lambda unit: self._replica(unit, there))
         self._starting = first = [
@@ -219,14 +217,15 @@ class Runner:
                 replica.look()
         self._find_failures()
         self._output.said(RUNNER, "stopping, callers first; press Ctrl-C again to end all at once")
+        seconds = max(DRAIN_SECONDS, QUIET_SECONDS + self._plan.drain_seconds)
         try:
-            async with asyncio.timeout(DRAIN_SECONDS if self._signals < 2 else 0) as self._patience:
+            async with asyncio.timeout(seconds if self._signals < 2 else 0) as self._patience:
                 await self._gently()
             self._patience = None  # a finished timeout cannot be rescheduled
         except TimeoutError:
             if self._signals < 2:
                 running = [replica.label for replica in self._replicas.all if replica.app.pid is not None]
-                self._output.said(RUNNER, f"still running after {DRAIN_SECONDS:g} s: {', '.join(running)}", wrong=True)
+                self._output.said(RUNNER, f"still running after {seconds:g} s: {', '.join(running)}", wrong=True)
         await asyncio.gather(*(replica.kill() for replica in self._replicas.all))
         self._find_bad_ends()
 

@@ -3,14 +3,14 @@
 import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from meshq.adapters import choose
-from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub, EmbeddedSubscription
+from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.adapters.tls import Files
 from meshq.control import SERVICE
 from meshq.control.app import management, mesh_on
 from meshq.control.mesh import ControlledMesh, ListQueues
@@ -18,7 +18,7 @@ from meshq.core.scaling.values import EVERY
 from meshq.dev.output import speaker
 from meshq.dev.plan import Plan, PlannedReplica
 from meshq.ports import Broker, Clock, Delivery, QueueStats, Registry
-from meshq.settings import Settings, load, with_instance
+from meshq.settings import Settings, with_instance
 from meshq.settings.servers import tls_files
 from meshq_sidecar.app import Sidecar, spans_of
 
@@ -29,7 +29,7 @@ AT_ONCE = 1.0
 class Servers(NamedTuple):
     mesh: ControlledMesh
     make_sidecar: Callable[[PlannedReplica], Sidecar]
-    """Raises meshq.settings.BadSettings, ValueError, OSError."""
+    """Raises meshq.adapters.lock.Unusable, ValueError, OSError."""
     registry: Registry
     """The runner's own connection."""
     list_queues: ListQueues
@@ -40,7 +40,9 @@ class Servers(NamedTuple):
 def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Servers:
     """Embedded servers have their files in `folder`, and end with `stack`. Raises meshq.adapters.lock.Unusable,
     ValueError, OSError."""
-    tls = tls_files(os.environ)
+    # The runner's own connections need the same certificates as the sidecars' if the environment names none.
+    candidates = (tls_files(os.environ), *(_tls_files(unit.settings) for unit in plan.units))
+    tls = next(filter(any, candidates), candidates[0])
     hub = known = store = None
     if plan.broker == "embedded:":
         hub = EmbeddedHub(folder / "broker.db", clock)
@@ -50,21 +52,22 @@ def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Se
         store = EmbeddedStore(clock, folder / "store.db")
         stack.push_async_callback(store.end)
 
-    def registry() -> Registry:
-        return known or choose.registry(plan.registry, plan.mesh, clock, tls)
+    def registry(files: Files = tls) -> Registry:
+        return known or choose.registry(plan.registry, plan.mesh, clock, files)
 
     def broker(name: str) -> Broker:
         return hub.connect(SERVICE) if hub is not None else choose.broker(plan.broker, name, SERVICE, clock, tls)
 
     def make_sidecar(unit: PlannedReplica) -> Sidecar:
-        settings = with_instance(settings_of(unit))
+        settings = with_instance(unit.settings)
+        files = _tls_files(settings)
         if hub is not None:
             own: Broker = _LabelledBroker(hub, settings.service, unit.label)
         else:
             name = f"meshq {settings.service} {settings.instance}"
-            own = choose.broker(plan.broker, name, settings.service, clock, tls)
-        kept = store or choose.store(plan.registry, plan.mesh, clock, tls)
-        return Sidecar(settings, own, registry(), kept, clock, spans=spans_of(settings, clock))
+            own = choose.broker(plan.broker, name, settings.service, clock, files)
+        kept = store or choose.store(plan.registry, plan.mesh, clock, files)
+        return Sidecar(settings, own, registry(files), kept, clock, spans=spans_of(settings, clock))
 
     if hub is not None:
         list_queues, every = _counted(hub), AT_ONCE
@@ -74,16 +77,15 @@ def connect(plan: Plan, folder: Path, clock: Clock, stack: AsyncExitStack) -> Se
     return Servers(mesh, make_sidecar, registry(), list_queues, every)
 
 
+def _tls_files(settings: Settings) -> Files:
+    return settings.tls_ca, settings.tls_cert, settings.tls_key
+
+
 def _counted(hub: EmbeddedHub) -> ListQueues:
     async def list_queues() -> list[QueueStats]:
         return hub.stats(hub.queue_names)
 
     return list_queues
-
-
-def settings_of(unit: PlannedReplica) -> Settings:
-    """Raises BadSettings."""
-    return replace(load(unit.sidecar_environment), intercept=dict(unit.intercept))
 
 
 class _LabelledBroker(EmbeddedBroker):
@@ -93,15 +95,7 @@ class _LabelledBroker(EmbeddedBroker):
         super().__init__(hub, user)
         self._label = label
 
-    def subscribe(
-        self,
-        queue: str,
-        prefetch: int,
-        on_delivery: Callable[[Delivery], None],
-        *,
-        offset: int | str | None = None,
-        in_order: bool = False,
-    ) -> EmbeddedSubscription:
+    def _wrap_consumer(self, on_delivery: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
         def deliver(delivery: Delivery) -> None:
             token = speaker.set(self._label)
             try:
@@ -109,4 +103,4 @@ class _LabelledBroker(EmbeddedBroker):
             finally:
                 speaker.reset(token)
 
-        return super().subscribe(queue, prefetch, deliver, offset=offset, in_order=in_order)
+        return deliver

@@ -36,6 +36,8 @@ from meshq.gateway.rates import SharedRates
 from meshq.gateway.rules import prepare
 from meshq.ports import Broker, Clock, HttpHandler, HttpServer, Registry, Spans, Store
 from meshq.settings import BadSettings, SettingFault, Settings
+from meshq.settings.ignored import changed, log_warnings
+from meshq.settings.rules import variable_of
 from meshq.tasks import Tasks
 from meshq_sidecar.api.listening import PortTaken, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import Admin
@@ -279,6 +281,13 @@ def _connect(url: Url) -> Client:
     return Client(url.host.strip("[]"), url.port, max_response=64 * 1024, tls=tls)
 
 
+SIDECAR_ONLY = (
+    "api_token", "app_concurrency", "app_health", "app_host", "app_port", "app_timeout", "app_token", "dns_capture",
+    "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "port", "publish", "serves", "subscribe",
+)  # fmt: skip
+"""The settings that concern a sidecar's app or its loopback ports. A gateway has neither."""
+
+
 class Gateway:
     """One replica. `settings` are a sidecar's, without an app; `addresses` are those to listen on. Raises BadSettings."""
 
@@ -306,8 +315,14 @@ class Gateway:
         self._rates = SharedRates(store, settings.service, clock.monotonic)
         self._guards = AccessGuards(clock.monotonic, self._rates)
         self._clock = clock
+        log_warnings(
+            SettingFault(variable_of(name), "is ignored, because it configures a sidecar and not a gateway")
+            for name in changed(settings, SIDECAR_ONLY)
+        )
         self._settings = settings = replace(
             settings,
+            app_port=None,
+            subscribe=(),
             port=sources.config.listeners[0].port,
             app_concurrency=callbacks.AT_ONCE,
             app_timeout=callbacks.TIMEOUT,

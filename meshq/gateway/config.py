@@ -541,3 +541,20 @@ def _contradictions(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
         for name in route.listeners:
             if name not in names:
                 yield ("routes", index, "listeners"), f"there is no listener with the name {name[:80]!r}"
+        for number, rule in enumerate(route.rules):
+            for key in _ignored_by_redirect(rule):
+                message = "has no effect, because requestRedirect responds before it applies: remove it"
+                yield ("routes", index, "rules", number, key), message
+
+
+def _ignored_by_redirect(rule: Rule) -> list[str]:
+    """The keys that the rule sets although they apply only to forwarded requests."""
+    if not any(each.request_redirect for each in rule.filters):
+        return []
+    is_set = {
+        "access": rule.access not in (None, AccessRules()),
+        "maxBody": rule.max_body is not None,
+        "mode": rule.mode is AnswerMode.ASYNC,
+        "timeouts": rule.timeouts.ms is not None,
+    }
+    return [key for key, value in is_set.items() if value]

@@ -22,11 +22,12 @@ _BLOCK = re.compile(r" *\{\{- (if|else|range|end)(?: (not ))?(?: ?(\.\S+))? \}\}
 _VALUE = re.compile(r"\{\{ (toJson |indent 4 )?(?:\(\.Files\.Get \"(\S+)\"\)|(\.[\w.]*)) \}\}")
 
 
-def manifests(namespace: str, *given: Mapping[str, Any]) -> str:
-    """YAML documents. `given` overrides the default values; the last one wins. Raises BadSettings."""
+def manifests(namespace: str, *given: Mapping[str, Any], names_only: bool = False) -> str:
+    """YAML documents. `given` overrides the default values; the last one wins. With `names_only`, required URLs and
+    passwords may be empty, because no resource is named after them. Raises BadSettings."""
     chart = _read("Chart.yaml")
     known = {
-        "Values": values(*given),
+        "Values": values(*given, names_only=names_only),
         "Release": {"Namespace": namespace},
         "Chart": {"AppVersion": chart["appVersion"]},
     }
@@ -34,13 +35,14 @@ def manifests(namespace: str, *given: Mapping[str, Any]) -> str:
     return "---\n".join(text for text in texts if text.strip())
 
 
-def values(*given: Mapping[str, Any]) -> dict[str, Any]:
+def values(*given: Mapping[str, Any], names_only: bool = False) -> dict[str, Any]:
     """All values, checked by the chart's schema. Raises BadSettings."""
     from jsonschema import Draft7Validator
 
     found = reduce(_merged, given, _read("values.yaml"))
     schema = json.loads((CHART / "values.schema.json").read_text("utf-8"))
     errors = sorted(Draft7Validator(schema).iter_errors(found), key=lambda error: error.json_path)
+    errors = [error for error in errors if not (names_only and error.validator == "minLength")]
     if errors:
         raise BadSettings([SettingFault(error.json_path[2:] or "values", _said(error)) for error in errors])
     return found

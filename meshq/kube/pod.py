@@ -5,6 +5,7 @@ there before, mostly empty fields, so that `uninject` restores exactly the origi
 """
 
 import re
+from collections.abc import Iterator
 from copy import deepcopy
 from difflib import get_close_matches
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ from meshq import __version__
 from meshq.core.units import parse_size
 from meshq.kube import found
 from meshq.settings import BadSettings, SettingFault, Settings, load
+from meshq.settings.ignored import ineffective_settings, misplaced_variables
 from meshq.settings.rules import RULES
 
 PREFIX = "meshq.io/"
@@ -98,6 +100,7 @@ def inject(template: dict[str, Any], workload: Workload, choice: SidecarChoice) 
         grace = USUAL_GRACE
     wanted = _wanted(template, workload, grace)
     new, warnings = _with_sidecar(template, wanted, choice)
+    warnings += _ignored(template, wanted)
     if grace <= AFTER_DRAIN:
         warnings.append(f"terminationGracePeriodSeconds of {grace} leaves running requests no time to finish")
     said = f"service {wanted.service}, version {wanted.version}, {wanted.port}, settings from Secret {wanted.secret}"
@@ -163,6 +166,41 @@ def _wanted(template: dict[str, Any], workload: Workload, grace: int) -> _Wanted
     else:
         at = "no port: it only calls out" if settings.app_port is None else f"port {settings.app_port}"
     return _Wanted(name, version, at, values, settings, options)
+
+
+def _ignored(template: dict[str, Any], wanted: _Wanted) -> Iterator[str]:
+    """A warning for each part of the pod that looks like sidecar configuration but has no effect."""
+    yield from map(_as_annotation, ineffective_settings(wanted.settings))
+    otel = [name for name in wanted.values if name.startswith("otel_")]
+    if otel and not any(name.endswith("_endpoint") for name in otel):
+        yield f"annotation {_annotation(otel[0])} has no effect without {PREFIX}otel-exporter-otlp-endpoint"
+    metadata = _map(template, "metadata")
+    for key in map(str, _map(metadata, "labels")):
+        if key.startswith(PREFIX) and key not in (INJECT, SERVICE):
+            yield f"label {key} has no effect: the sidecar is configured by annotations"
+    for key in map(str, _map(metadata, "annotations")):
+        prefix, slash, name = key.partition("/")
+        if slash and "meshq" in prefix.split(".") and not key.startswith(PREFIX):
+            yield f"annotation {key} has no effect; did you mean {PREFIX}{name}?"
+    for container in template["spec"]["containers"]:
+        env = container.get("env")
+        values = (
+            {str(each.get("name")): each.get("value") for each in env if isinstance(each, dict)}
+            if isinstance(env, list)
+            else {}
+        )
+        for variable, name in misplaced_variables(values):
+            # The SDK reads MESHQ_APP_PORT too, and a value that the sidecar has anyway misleads nobody.
+            if variable != "MESHQ_APP_PORT" and (name not in wanted.values or wanted.values[name] != values[variable]):
+                yield (
+                    f"{variable} of container {container.get('name')} has no effect on the sidecar: "
+                    f"use the annotation {_annotation(name)}"
+                )
+
+
+def _annotation(name: str) -> str:
+    """The annotation for a field of Settings."""
+    return PREFIX + name.replace("_", "-")
 
 
 def _with_sidecar(template: dict[str, Any], wanted: _Wanted, choice: SidecarChoice) -> tuple[dict[str, Any], list[str]]:
@@ -243,6 +281,8 @@ def _annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dict[str,
         name = key.removeprefix(PREFIX)
         if not isinstance(value, str):
             raise NotInjected(f'annotations are text: write {key}: "{value}"')
+        if key == INJECT and value.lower() not in ("enabled", "true", "disabled", "false"):
+            raise NotInjected(f"annotation {key} is {value[:40]!r}: give enabled or disabled")
         if name in OPTIONS:
             options[name] = value
         elif name.replace("-", "_") in RULES or name.startswith("otel-"):
@@ -266,7 +306,7 @@ def _checked(values: dict[str, str]) -> Settings:
 
 
 def _as_annotation(fault: SettingFault) -> str:
-    return f"annotation {PREFIX}{fault.place.removeprefix('MESHQ_').lower().replace('_', '-')}: {fault.message}"
+    return f"annotation {_annotation(fault.place.removeprefix('MESHQ_').lower())}: {fault.message}"
 
 
 def _variable(name: str) -> str:

@@ -25,6 +25,7 @@ from meshq.kube.certificates import Issued, Pem
 from meshq.kube.pod import SidecarChoice
 from meshq.ports import Clock, Exchange
 from meshq.settings import BadSettings, SettingFault
+from meshq.settings.ignored import log_warnings, unused_variables
 from meshq.settings.rules import read_values
 from meshq.settings.servers import variables
 from meshq.tasks import Tasks, told_to_stop
@@ -173,6 +174,7 @@ def run(listen: str, port: int, choice: SidecarChoice, files: CertificateFiles |
     if faults:
         raise BadSettings(faults)
     logs.configure(found.get("log_level", "info"), found.get("log_format", ""))
+    log_warnings(unused_variables(os.environ, "meshq webhook", found))
     uvloop.run(_run(listen, port, choice, files))
 
 

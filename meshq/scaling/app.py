@@ -254,6 +254,7 @@ def run(listen: str, ports: SignalsPorts) -> bool:
     """Returns False if the server failed. Raises BadSettings."""
     settings = read_settings(os.environ)
     logs.configure(settings.server.log_level, settings.server.log_format)
+    servers.warn_about_unused(os.environ, "meshq signals")
     return uvloop.run(_run(settings, listen, ports))
 
 

@@ -28,6 +28,14 @@ def manifest(plan: ManifestPlan, kind: str) -> str:
         raise BadPlan("--prometheus", "goes with --for keda alone: prometheus-adapter has its own")
     if plan.with_apiservice and kind != "hpa":
         raise BadPlan("--with-apiservice", "goes with --for hpa alone: that needs the API of external metrics")
+    if plan.scale_to_zero and kind in ("keda", "direct"):
+        raise BadPlan(
+            "--scale-to-zero", f"has no effect with --for {kind}, which scales to zero without a feature gate"
+        )
+    if plan.address and (
+        plan.prometheus or kind == "prometheus-adapter" or (kind == "hpa" and not plan.with_apiservice)
+    ):
+        raise BadPlan("--address", "has no effect, because these manifests do not refer to `meshq signals`")
     match kind:
         case "keda":
             return _keda_prometheus(plan) if plan.prometheus else _keda_push(plan)

@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -233,7 +233,14 @@ RULES = {
 }
 """Field of Settings -> the rule for its value."""
 
-_ENVIRONMENT = {"MESHQ_" + name.upper(): name for name in RULES}
+
+def variable_of(name: str) -> str:
+    """The environment variable for a field of Settings."""
+    return f"MESHQ_{name.upper()}"
+
+
+VARIABLES = {variable_of(name): name for name in RULES}
+"""Environment variable -> field of Settings."""
 _SECRET = {"api_token", "app_token", "broker_url", "registry_url"}
 _SERVICE_LINK = re.compile(r"_SERVICE_HOST=|_SERVICE_PORT(_[^=]*)?=|_PORT_\d+_(TCP|UDP|SCTP)|_PORT=(tcp|udp|sctp)://")
 """Kubernetes gives every pod variables for each Service. If a Service's name begins with meshq, they look like
@@ -260,26 +267,37 @@ OTHERS = {
 """Variables that other programs of meshq read."""
 
 
-def load(environment: Mapping[str, str]) -> Settings:
-    """Settings from `environment` and the YAML file that its MESHQ_CONFIG names. Raises BadSettings with every fault."""
+def meshq_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """The `MESHQ_*` variables, without Kubernetes service links and those that configure meshq's own test suite."""
+    return {
+        variable: text
+        for variable, text in environment.items()
+        if variable.startswith("MESHQ_")
+        and not variable.startswith("MESHQ_TEST_")
+        and not _SERVICE_LINK.search(f"{variable}={text}")
+    }
+
+
+def load(environment: Mapping[str, str], **defaults: str) -> Settings:
+    """Settings from `environment` and the YAML file that its MESHQ_CONFIG names. `defaults` apply to the fields that
+    neither sets. Raises BadSettings with every fault."""
     faults: list[SettingFault] = []
     given: dict[str, Any] = {}
     config = environment.get("MESHQ_CONFIG")
     if config:
         in_file = read_yaml(Path(config), faults)
-        given = {name: in_file.pop(_camel(name), None) for name in RULES}
+        given = {name: in_file.pop(camel_case(name), None) for name in RULES}
         faults += [SettingFault(key, "no such setting") for key in in_file]
-    for variable, text in environment.items():
-        if not variable.startswith("MESHQ_") or _SERVICE_LINK.search(f"{variable}={text}"):
-            continue
-        if variable in _ENVIRONMENT:
-            if text:
-                given[_ENVIRONMENT[variable]] = text
-        elif variable not in OTHERS:
-            faults += _mistyped(variable)
+    for variable, text in meshq_variables(environment).items():
+        if variable in VARIABLES:
+            if text != "":
+                given[VARIABLES[variable]] = text
+        elif variable not in OTHERS and (close := closest_variable(variable, VARIABLES)):
+            faults.append(SettingFault(variable, f"no such setting; did you mean {close}?"))
+    given |= {name: value for name, value in defaults.items() if not given.get(name)}
     faults += [SettingFault(_shown(name, bool(config)), "is required") for name in _STAND_IN if not given.get(name)]
     settings = Settings(**_STAND_IN | read_values(given, faults, bool(config)))
-    faults += _together(settings)
+    faults += conflicts(settings)
     if faults:
         raise BadSettings(faults)
     return settings
@@ -312,15 +330,15 @@ def read_values(given: Mapping[str, Any], faults: list[SettingFault], from_file:
 
 
 def _shown(name: str, from_file: bool) -> str:
-    variable = f"MESHQ_{name.upper()}"
-    return f"{variable} ({_camel(name)} in the file)" if from_file else variable
+    variable = variable_of(name)
+    return f"{variable} ({camel_case(name)} in the file)" if from_file else variable
 
 
-def _camel(name: str) -> str:
+def camel_case(name: str) -> str:
     return re.sub("_(.)", lambda match: match[1].upper(), name)
 
 
-def _together(settings: Settings) -> list[SettingFault]:
+def conflicts(settings: Settings) -> list[SettingFault]:
     """Conflicts between settings that are each valid."""
     faults = []
     if settings.tls_key is not None and settings.tls_cert is None:
@@ -383,13 +401,11 @@ def read_yaml(path: Path, faults: list[SettingFault]) -> dict[str, Any]:
     return {}
 
 
-def _mistyped(variable: str) -> list[SettingFault]:
-    """A fault if the variable looks like a misspelt setting. Other programs may use the same prefix, so all others are
-    ignored."""
+def closest_variable(variable: str, known: Iterable[str]) -> str:
+    """The known variable that `variable` is, or probably misspells; "" if none is close."""
     from difflib import get_close_matches  # only a misspelt setting pays for this import
 
-    close = get_close_matches(variable, _ENVIRONMENT, n=1, cutoff=0.8)
-    return [SettingFault(variable, f"no such setting; did you mean {close[0]}?")] if close else []
+    return next(iter(get_close_matches(variable, list(known), n=1, cutoff=0.8)), "")
 
 
 def renewed(environment: Mapping[str, str], variable: str, setting: str) -> Callable[[], str] | None:

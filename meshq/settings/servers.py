@@ -1,9 +1,10 @@
 """The settings that `meshq control` and `meshq signals` share. They come from the environment."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 
+from meshq.settings.ignored import TLS, log_warnings, unused_variables
 from meshq.settings.rules import read_values, unreadable
 from meshq.settings.values import BadSettings, SettingFault
 
@@ -37,6 +38,11 @@ def read(environment: Mapping[str, str], also: list[SettingFault]) -> ServerSett
     if faults:
         raise BadSettings(faults)
     return ServerSettings(**found)
+
+
+def warn_about_unused(environment: Mapping[str, str], command: str) -> None:
+    """Log each `MESHQ_*` variable that has no effect on the server `command`."""
+    log_warnings(unused_variables(environment, command, [*TLS, *(field.name for field in fields(ServerSettings))]))
 
 
 def variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:

@@ -57,7 +57,7 @@ class Document:
         return _plain(_at(self._root, location))
 
     def fault(self, location: Location, message: str) -> SettingFault:
-        return SettingFault(self._place(location), message, self._line(location))
+        return SettingFault(self._place(location), message, self.line(location))
 
     def faults(
         self,
@@ -113,7 +113,7 @@ class Document:
         name = next((name for name in names if isinstance(name, str)), "")
         return f" ({name})" if name else ""
 
-    def _line(self, location: Location) -> int | None:
+    def line(self, location: Location) -> int | None:
         """The line of the last part of `location` that the file has."""
         node: Any = self._root
         line: int | None = None

@@ -130,7 +130,7 @@ class TestMesh:
             settings: the sidecar's settings, `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
 
         Raises:
-            BadSettings: a setting is malformed.
+            BadSettings: a setting is malformed, unknown, or has no effect in a TestMesh.
             Problem: a subscription is refused.
             ValueError: this very Service is served already.
         """
@@ -162,11 +162,13 @@ class TestMesh:
             settings: as for `serve`, if the service has no sidecar yet.
 
         Raises:
-            ValueError: the name is malformed.
+            ValueError: the name is malformed, or the service already has a sidecar with other settings.
             BadSettings: as `serve`.
         """
         check_service(name)
         unit = next((each for each in self._units if each.name == name), None)
+        if unit is not None and settings and settings != unit.given_settings:
+            raise ValueError(f"{name} already has a sidecar: pass the settings to the first `serve` or `client`")
         unit = unit or self._add(name, "1.0.0", settings)
         if isinstance(mesh, SyncMesh):
             self._apps.callback(mesh.borrow(LoopThread(asyncio.get_running_loop())))

@@ -17,7 +17,9 @@ from meshq.ports import Clock
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.service import Service
 from meshq.sdk.transport.ways import SidecarAddress, SidecarConnection
-from meshq.settings import load
+from meshq.settings import BadSettings, SettingFault, load
+from meshq.settings.ignored import TLS, ineffective_settings, log_warnings
+from meshq.settings.rules import VARIABLES, closest_variable, variable_of
 from meshq.testing.memory import End, MemoryServer, NoNames, Relay
 from meshq.testing.messages import RecordedBroker, Recorder, is_event, is_request
 from meshq_sidecar.api.listening import Listening
@@ -64,6 +66,26 @@ class SharedParts:
         """Service -> its faults. A request meets the first one that hits it."""
 
 
+_NOT_CONFIGURABLE = frozenset(
+    ("service", "service_version", "instance", "mesh", "broker_url", "registry_url", "log_level", "log_format", *TLS)
+)
+"""The settings that a TestMesh chooses itself, or that concern a sidecar's own process and connections."""
+
+
+def _check_names(settings: Mapping[str, str]) -> None:
+    """Raises BadSettings for each name that would have no effect."""
+    faults = []
+    for variable in settings:
+        if variable not in VARIABLES and variable != "MESHQ_CONFIG":
+            close = closest_variable(variable_of(variable.removeprefix("MESHQ_")), VARIABLES)
+            hint = f"did you mean {close}?" if close else "give a variable such as MESHQ_APP_TIMEOUT"
+            faults.append(SettingFault(variable, f"no such setting; {hint}"))
+        elif VARIABLES.get(variable) in _NOT_CONFIGURABLE:
+            faults.append(SettingFault(variable, "has no effect in a TestMesh: remove it"))
+    if faults:
+        raise BadSettings(faults)
+
+
 class RunningInstance:
     """One instance. `settings` are the sidecar's, by the names of its environment. Raises BadSettings."""
 
@@ -74,7 +96,9 @@ class RunningInstance:
         self.here = True
         """Whether its app and the sidecar can reach each other."""
         self.serves = False
+        self.given_settings = dict(settings)
         self._parts = parts
+        _check_names(settings)
         self._settings = load(
             {
                 **settings,
@@ -85,6 +109,7 @@ class RunningInstance:
                 "MESHQ_REGISTRY_URL": "embedded:",
             }
         )
+        log_warnings(ineffective_settings(self._settings))
         self.broker = RecordedBroker(parts.hub, name, parts.recorder)
         self._server = MemoryServer(self._settings.max_body)
         self._sidecar = Sidecar(

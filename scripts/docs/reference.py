@@ -26,7 +26,7 @@ from meshq.core.selectors import Address
 from meshq.core.subscriptions import Subscription
 from meshq.core.units import show_duration_ms
 from meshq.dev import meshfile
-from meshq.dev.plan import FOR_ALL_SIDECARS
+from meshq.dev.sidecars import FOR_ALL_SIDECARS
 from meshq.settings import rules
 from meshq.settings.values import Settings
 from scripts.docs.variables import OTHERS
@@ -61,6 +61,7 @@ KINDS = {
     Subscription: "subscription",
     meshfile.App: "app",
     ScalingPolicy: "map, see below",
+    meshfile.SidecarBlock: "map, see below",
 }
 
 
@@ -130,7 +131,7 @@ def default(value: Any, shown_kind: str) -> str:
         return f"`{int(value)}`" if "`0`" in shown_kind else f"`{str(value).lower()}`"
     if isinstance(value, RetryPolicy):
         return f"`{value.attempts}:{','.join(map(_duration, value.delays))}`"
-    if value in (None, "", (), {}):
+    if value in (None, "", (), {}, meshfile.SidecarBlock()):
         return ""
     if shown_kind.startswith("duration"):
         return f"`{_duration(value)}`"
@@ -201,7 +202,7 @@ def mesh_yaml_page() -> str:
         app=_keys(meshfile.App),
         scale=_scale_keys(),
         least=meshfile.LEAST.rstrip(),
-        passed=", ".join(f"`{name}`" for name in sorted(FOR_ALL_SIDECARS)),
+        passed=", ".join(f"`{rules.variable_of(name)}`" for name in sorted(FOR_ALL_SIDECARS)),
     )
 
 
@@ -232,6 +233,8 @@ For everybody who runs a sidecar, the control API or the scaling signals: every 
 # Settings
 
 A program that finds a wrong setting names every fault at once and ends with exit code 64.
+It logs a warning for a `MESHQ_*` variable that it does not use, and for a setting that has no effect without another
+one.
 
 - A duration is `250ms`, `2s`, `1m`, `1h` or `1d`; a size `64KiB`, `4MiB` or a number of bytes. Lists are separated by commas.
 - A service is written as in a call: `orders`, `orders@2`, `orders@^2.1`. An event is `payments.settled` or `payments.settled@2`.
@@ -286,8 +289,31 @@ Messages in `.meshq/` are there again at the next start.
 
 ## Settings of the sidecars
 
-These variables hold for all sidecars if `meshq dev` is started with them: {passed}.
-[settings.md](settings.md) says what they mean.
+An app's `sidecar:` block takes the [sidecar's settings](settings.md), in camelCase and without the prefix:
+
+```yaml
+apps:
+  - service: ocr
+    version: 1.0.0
+    command: python3 ocr.py
+    sidecar: {{appTimeout: 10m, appConcurrency: 1}}
+```
+
+- `mesh`, `brokerUrl` and `registryUrl` are errors, because all apps share them. Set them at the top of the file.
+- `service`, `serviceVersion`, `appPort`, `appHealth`, `port`, `intercept` and `subscribe` are the same as the app's
+  `service`, `version`, `port`, `health`, `sidecarPort`, `intercept` and `subscribe`. Two different values are an error.
+- Paths are relative to the directory of the file.
+- Each further replica adds 10 to `adminPort` and `dnsPort`, and has its own directory inside `spoolDir`. Only the first
+  replica listens on `hostPorts`. `instance` requires a single replica.
+- `apiToken` and `appToken` are also passed to the app, as `MESHQ_TOKEN` and `MESHQ_APP_TOKEN`.
+- Tracing is not configured here: all sidecars use the `OTEL_*` variables of `meshq dev`, and those under `env:` apply
+  to the app.
+- Three defaults differ from a standalone sidecar: `origins: local`, `logLevel: warning` and `logFormat: text`.
+
+These variables in the environment of `meshq dev` are the defaults for all sidecars: {passed}.
+
+`meshq dev` and `meshq dev --check` warn about any other sidecar setting in that environment, and about a sidecar
+setting under an app's `env:`. Neither has an effect.
 """
 
 

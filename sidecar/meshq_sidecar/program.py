@@ -19,6 +19,7 @@ from meshq.adapters.lock import Unusable
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.ports import Broker, Clock, Registry, Spans, Store
 from meshq.settings import EXIT_BAD_SETTINGS, Settings
+from meshq.settings.ignored import ineffective_settings, log_warnings, unknown_variables
 from meshq.settings.rules import renewed
 from meshq.tasks import told_to_stop
 from meshq_sidecar.api.listening import PortTaken
@@ -54,6 +55,7 @@ class Make(Protocol):
 def run(settings: Settings, make: Make = Sidecar, name: str = "meshq-sidecar") -> int:
     """Returns the exit code."""
     logs.configure(settings.log_level, settings.log_format)
+    log_warnings([*unknown_variables(os.environ), *ineffective_settings(settings)])
     _return_large_blocks()
     return uvloop.run(_run(settings, make, name))
 

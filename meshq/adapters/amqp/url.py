@@ -37,6 +37,11 @@ def parse(url: str) -> AmqpUrl:
             "the broker's URL must have one virtual host after its hosts: give one URL for all hosts, such as "
             f"amqp://user:password@host1,host2/vhost, {_ESCAPED}"
         )
+    if parts.query:
+        raise ValueError(
+            "the broker's URL must not have options after a ?: remove them. meshq chooses heartbeats and timeouts "
+            "itself, and reads TLS certificates from MESHQ_TLS_CA, MESHQ_TLS_CERT and MESHQ_TLS_KEY"
+        )
     vhost = unquote(path) or "/"
     return AmqpUrl(
         tuple(_host(host, 5671 if tls else 5672) for host in hosts.split(",")),

@@ -182,12 +182,18 @@ class EmbeddedBroker:
         """`in_order` has no effect: requeued messages always get their old positions back."""
         if prefetch < 1:
             raise ValueError(f"prefetch {prefetch}: a consumer that may hold nothing gets nothing")
-        subscription = EmbeddedSubscription(self._hub.places, queue, Holder(prefetch, on_delivery, read_offset(offset)))
+        subscription = EmbeddedSubscription(
+            self._hub.places, queue, Holder(prefetch, self._wrap_consumer(on_delivery), read_offset(offset))
+        )
         self._subscriptions = [s for s in self._subscriptions if not s.over]
         self._subscriptions.append(subscription)
         if self._connected:
             self._hub.places.consume(queue, subscription.holder, self)
         return subscription
+
+    def _wrap_consumer(self, on_delivery: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
+        """Lets a subclass choose the context of its deliveries, which otherwise run in the publisher's."""
+        return on_delivery
 
     async def peek(self, queue: str, most: int) -> Peeked:
         if not self._connected:
@@ -213,7 +219,7 @@ class EmbeddedBroker:
         epoch = secrets.token_hex(4)
         wanted = replies(service, instance, epoch)
         self._hub.declare(wanted, self)
-        self._reply_holder = Holder(NO_LIMIT, partial(_reply, handler))
+        self._reply_holder = Holder(NO_LIMIT, self._wrap_consumer(partial(_reply, handler)))
         self._hub.places.consume(wanted.queues[0].name, self._reply_holder, self)
         self.reply_to = reply_key(service, instance, epoch)
 

@@ -16,9 +16,9 @@ apiToken: ""
 # The secret from which the passwords of `meshq policy` and the tokens of containers without a sidecar are derived.
 # "": no such container can register.
 controlSecret: ""
-# The name of a Secret in this namespace that has all of the above instead, as MESHQ_BROKER_URL, MESHQ_REGISTRY_URL,
-# MESHQ_MANAGEMENT_URL, MESHQ_API_TOKEN and MESHQ_CONTROL_SECRET. `meshq policy render` makes one that is called meshq-control, for a
-# management API on port 15672.
+# The name of a Secret in this namespace that has all of the above instead, as MESHQ_MESH, MESHQ_BROKER_URL,
+# MESHQ_REGISTRY_URL, MESHQ_MANAGEMENT_URL, MESHQ_API_TOKEN and MESHQ_CONTROL_SECRET. `meshq policy render` makes one
+# that is called meshq-control, for a management API on port 15672.
 secret: ""
 # The name of a Secret whose ca.crt signed the certificates of RabbitMQ and Redis, if no public
 # authority did. Sidecars need it too, as MESHQ_TLS_CA.

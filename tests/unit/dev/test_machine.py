@@ -20,6 +20,7 @@ from meshq.dev import checks, meshfile, state
 from meshq.dev.output import RUNNER, Output, ToOutput, speaker
 from meshq.dev.plan import Plan, make_plan
 from meshq.dev.process import Guard, KeptRunning, Restart, next_delay
+from meshq.settings import Settings, load
 
 
 def plan(folder: Path, **app: Any) -> Plan:
@@ -154,12 +155,32 @@ def test_backoff_doubles_to_a_bound_and_forgets_after_a_steady_life() -> None:
     assert next_delay(10, 30.0) == 0.5
 
 
+def sidecar_settings(**values: str) -> Settings:
+    return load({}, service="a", service_version="1.0.0", broker_url="embedded", registry_url="embedded", **values)
+
+
+def test_each_sidecar_has_its_own_log_level_and_format() -> None:
+    stream = io.StringIO()
+    output = Output(stream, ["a", "b"], False, lambda: None)
+    sidecars = {"a": sidecar_settings(log_level="debug", log_format="json"), "b": sidecar_settings(log_level="error")}
+    handler = ToOutput(output, sidecars, "warning")
+
+    for label, logger in (("a", "meshq"), ("b", "meshq"), (RUNNER, "meshq"), ("b", "meshq.access")):
+        context = contextvars.copy_context()
+        context.run(speaker.set, label)
+        context.run(handler.emit, logging.LogRecord(logger, logging.INFO, "", 0, logger, None, None))
+    output.close()
+
+    as_json, access = (line.split(maxsplit=2)[2] for line in stream.getvalue().splitlines())
+    assert (json.loads(as_json)["message"], access) == ("meshq", "meshq.access")
+
+
 def written(*, colour: bool) -> str:
     stream = io.TextIOWrapper(io.BytesIO(), "utf-8")
     output = Output(stream, ["a", "orders@1"], colour, lambda: None)
     output.app("a", "hello")
     output.said("orders@1", "ready")
-    logged = ToOutput(output)
+    logged = ToOutput(output, {"a": sidecar_settings()}, "warning")
     for level, message in ((logging.WARNING, "careful"), (logging.INFO, "Traceback")):
         context = contextvars.copy_context()
         context.run(speaker.set, "a")

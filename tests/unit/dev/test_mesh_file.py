@@ -338,31 +338,26 @@ def test_what_goes_past_a_proxy_of_the_company_still_does() -> None:
 
 def test_the_settings_of_a_sidecar() -> None:
     first, _, second, caller = plan(TWO_AND_A_CALLER, {"MESHQ_LOG_LEVEL": "debug", "MESHQ_PORT": "9"}).units
-    assert first.sidecar_environment == {
-        "MESHQ_LOG_LEVEL": "debug",
-        "MESHQ_ORIGINS": "local",
-        "MESHQ_SERVICE": "a",
-        "MESHQ_SERVICE_VERSION": "1.0.0",
-        "MESHQ_MESH": "shop",
-        "MESHQ_BROKER_URL": "embedded:",
-        "MESHQ_REGISTRY_URL": "embedded:",
-        "MESHQ_APP_HEALTH": "",
-        "MESHQ_APP_PORT": "3605",
-        "MESHQ_PORT": "3600",
-        "MESHQ_ADMIN_PORT": "3601",
-        "MESHQ_DNS_PORT": "3602",
-    }
-    assert first.intercept == {8081: parse_address("b@1")}
-    assert (second.sidecar_environment["MESHQ_APP_HEALTH"], second.sidecar_environment["MESHQ_APP_PORT"]) == (
-        "/h",
-        "9000",
+    assert first.settings == load(
+        {
+            "MESHQ_LOG_LEVEL": "debug",
+            "MESHQ_LOG_FORMAT": "text",
+            "MESHQ_ORIGINS": "local",
+            "MESHQ_SERVICE": "a",
+            "MESHQ_SERVICE_VERSION": "1.0.0",
+            "MESHQ_MESH": "shop",
+            "MESHQ_BROKER_URL": "embedded:",
+            "MESHQ_REGISTRY_URL": "embedded:",
+            "MESHQ_APP_PORT": "3605",
+            "MESHQ_INTERCEPT": "8081=b@1",
+        }
     )
-    assert "MESHQ_APP_PORT" not in caller.sidecar_environment
+    assert (second.settings.app_health, second.settings.app_port, caller.settings.app_port) == ("/h", 9000, None)
 
 
 def test_apps_on_one_machine_can_take_keys_and_fail_fast() -> None:
     (unit,) = plan(app("replicas: 1"), {"MESHQ_ORDERED": "1", "MESHQ_RETRY": "2:100ms"}).units
-    settings = load(unit.sidecar_environment)
+    settings = unit.settings
     assert (settings.ordered, settings.retry) == (True, RetryPolicy(2, (0.1,)))
 
 
@@ -426,7 +421,7 @@ def test_a_sidecar_is_told_of_its_subscriptions_whatever_they_have() -> None:
         "subscribe: [{event: x, path: '/a,b'}, {name: r, event: x.y, path: /r, mode: replay, filter: {A: b}, from: 5}]"
     )
     (unit,) = plan(app(written)).units
-    settings = load(unit.sidecar_environment)
+    settings = unit.settings
     assert settings.subscribe == unit.app.subscribe
     assert settings.log_events == (EventAddress("x.y"),), "what is replayed has to be logged"
 
@@ -434,6 +429,100 @@ def test_a_sidecar_is_told_of_its_subscriptions_whatever_they_have() -> None:
 def test_an_app_without_a_port_gets_no_events() -> None:
     (fault,) = plan_faults(app("port: 0, subscribe: [{event: x, path: /x}]"))
     assert fault.startswith("apps[0] (orders).subscribe: events are posted to the app")
+
+
+# --- sidecar settings ---------------------------------------------------------------------------------------------------------
+
+
+def test_sidecar_block_applies_to_its_app_and_overrides_the_environment() -> None:
+    text = app("sidecar: {appTimeout: 10m, retry: {attempts: 2}, drainTimeout: 2m}")
+    text += "  - {service: other, version: 1.0.0, command: x}\n"
+
+    made = plan(text, {"MESHQ_APP_TIMEOUT": "5s", "MESHQ_APP_CONCURRENCY": "3"})
+
+    values = [
+        (each.settings.app_timeout, each.settings.app_concurrency, each.settings.retry.attempts) for each in made.units
+    ]
+    assert (values, made.drain_seconds, made.warnings) == ([(600, 3, 2), (5, 3, 5)], 120, ())
+
+
+def test_sidecar_block_sets_the_equivalent_keys_of_the_app() -> None:
+    block = "service: orders, port: 4000, appPort: 8001, appHealth: /h, intercept: {81: orders}, subscribe: ['s:x=/x']"
+    keys = "sidecarPort: 4000, port: 8001, health: /h, intercept: {81: orders}, subscribe: ['s:x=/x']"
+
+    assert plan(app(f"sidecar: {{{block}}}")).units[0].settings == plan(app(keys)).units[0].settings
+
+
+def test_replicas_do_not_share_ports_or_spool_directory() -> None:
+    units = plan(app("replicas: 2, sidecar: {adminPort: 9100, hostPorts: [8080], spoolDir: spool}")).units
+
+    assert [(unit.admin_port, unit.settings.host_ports, unit.settings.spool_dir) for unit in units] == [
+        (9100, (8080,), Path("/shop/spool")),
+        (9110, (), Path("/shop/spool/replica-2")),
+    ]
+
+
+def test_app_gets_the_tokens_of_its_sidecar_and_the_sdk_variables_of_the_environment() -> None:
+    (unit,) = plan(app("sidecar: {apiToken: a, appToken: b}"), {"MESHQ_HEALTH_TIMEOUT": "5s"}).units
+
+    assert [unit.environment[f"MESHQ_{name}"] for name in ("TOKEN", "APP_TOKEN", "HEALTH_TIMEOUT")] == ["a", "b", "5s"]
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "hint"),
+    [
+        ("appTimeout", "soon", "soon"),
+        ("appTimeot", "1m", "did you mean appTimeout?"),
+        ("MESHQ_APP_TIMEOUT", "1m", "did you mean appTimeout?"),
+        ("brokerUrl", "amqp://h", "`broker:`"),
+        ("serviceVersion", "2.0.0", "`version:`"),
+        ("appHealth", "/other", "`health:`"),
+        ("adminPort", "0", "above 0"),
+        ("instance", "one", "replica"),
+        ("ordered", "true", "sidecar.durable: true"),
+        ("tlsCa", "missing.pem", "/shop/missing.pem"),
+    ],
+)
+def test_invalid_sidecar_setting_is_reported_with_its_line(key: str, value: str, hint: str) -> None:
+    text = "apps:\n- service: a\n  version: 1.0.0\n  command: x\n  health: /h\n  replicas: 2\n"
+
+    (fault,) = plan_faults(f"{text}  sidecar:\n    durable: false\n    {key}: {value}\n")
+
+    assert fault.startswith(f"line 9: apps[0] (a).sidecar.{key}: ")
+    assert hint in fault
+
+
+@pytest.mark.parametrize(
+    ("more", "environment", "named"),
+    [
+        ("env: {MESHQ_APP_TIMEOUT: 10m}", {}, ["MESHQ_APP_TIMEOUT", "appTimeout", "`sidecar:`"]),
+        ("env: {MESHQ_APP_TIMOUT: 10m}", {}, ["MESHQ_APP_TIMOUT", "appTimeout"]),
+        ("env: {MESHQ_CONFIG: a.yaml}", {}, ["MESHQ_CONFIG", "`sidecar:`"]),
+        ("env: {}", {"MESHQ_WAIT_FOR": "billing"}, ["MESHQ_WAIT_FOR", "waitFor"]),
+        ("env: {}", {"MESHQ_BROKER_URL": "amqp://h"}, ["MESHQ_BROKER_URL", "`broker:`"]),
+        ("env: {}", {"MESHQ_APP_TIMOUT": "1m"}, ["MESHQ_APP_TIMOUT", "MESHQ_APP_TIMEOUT"]),
+        ("sidecar: {ack: spool}", {}, ["sidecar.ack", "sidecar.spoolDir"]),
+        ("sidecar: {call: [{service: a, to: {queue: a}}]}", {}, ["sidecar.call", "embedded"]),
+        ("scale: {}, restart: never", {}, ["restart"]),
+        ("port: 0, health: /h", {}, ["health"]),
+    ],
+)
+def test_setting_without_effect_causes_a_warning(more: str, environment: dict[str, str], named: list[str]) -> None:
+    (warning,) = plan(app(more), environment).warnings
+
+    assert [name for name in named if name not in warning] == []
+
+
+def test_variables_of_the_app_itself_cause_no_warning() -> None:
+    env = "env: {MESHQ_URL: a, MESHQ_TOKEN: b, MESHQ_APP_TOKEN: c, MESHQ_HEALTH_TIMEOUT: 1s, MESHQ_DEMO_COLOUR: red}"
+
+    assert plan(app(env), {"MESHQ_CONTROL_URL": "http://h"}).warnings == ()
+
+
+def test_broker_url_with_options_is_rejected() -> None:
+    (fault,) = faults(f"broker: amqp://h/v?heartbeat=5\napps:\n{APP}}}\n")
+
+    assert fault.startswith("line 1: broker: ")
 
 
 # --- apps that are scaled -----------------------------------------------------------------------------------------------------
@@ -489,14 +578,14 @@ def test_who_calls_is_told_of_a_sidecar_that_runs() -> None:
 
 
 def test_a_replica_that_goes_has_all_the_time_of_a_message() -> None:
-    def drain(more: str, environment: dict[str, str]) -> str | None:
-        return plan(app(more), environment).units[0].sidecar_environment.get("MESHQ_DRAIN_TIMEOUT")
+    def drain(more: str, environment: dict[str, str]) -> float:
+        return plan(app(more), environment).units[0].settings.drain_timeout
 
-    assert drain("scale: {}", {}) == "60s"
-    assert load(plan(app("scale: {}")).units[0].sidecar_environment).app_timeout == 60.0
-    assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m"}) == "5m"
-    assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m", "MESHQ_DRAIN_TIMEOUT": "1s"}) == "1s"
-    assert drain("replicas: 2", {}) is None
+    assert drain("scale: {}", {}) == 60
+    assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m"}) == 300
+    assert drain("scale: {}, sidecar: {appTimeout: 5m}", {}) == 300
+    assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m", "MESHQ_DRAIN_TIMEOUT": "1s"}) == 1
+    assert drain("replicas: 2", {}) == 25
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,15 @@ spec:
   imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
   tolerations: {{ toJson .Values.tolerations }}
   resources: {{ toJson .Values.rabbitmq.resources }}
+  {{- if .Values.nodeSelector }}
+  override:
+    statefulSet:
+      spec:
+        template:
+          spec:
+            containers: [] # required by the operator's schema; the operator merges this with its own
+            nodeSelector: {{ toJson .Values.nodeSelector }}
+  {{- end }}
   secretBackend: {externalSecret: {name: meshq-rabbitmq}}
   persistence:
     storage: {{ .Values.rabbitmq.storage }}

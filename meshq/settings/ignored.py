@@ -1,0 +1,66 @@
+"""Finds settings that are valid but have no effect. They cause warnings, not errors, because one environment is often
+shared by several processes."""
+
+import logging
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import MISSING, fields
+
+from meshq.settings.rules import OTHERS, VARIABLES, closest_variable, meshq_variables, variable_of
+from meshq.settings.values import SettingFault, Settings
+
+logger = logging.getLogger(__name__)
+
+APP_VARIABLES = frozenset({"MESHQ_URL", "MESHQ_TOKEN", "MESHQ_HEALTH_TIMEOUT", "MESHQ_APP_TOKEN"})
+"""The variables that the SDK reads in the app's own process."""
+TLS = ("tls_ca", "tls_cert", "tls_key")
+
+
+def log_warnings(warnings: Iterable[SettingFault]) -> None:
+    for warning in warnings:
+        logger.warning("%s", warning)
+
+
+def unknown_variables(environment: Mapping[str, str]) -> Iterator[SettingFault]:
+    """The `MESHQ_*` variables that no component of meshq reads."""
+    for variable in meshq_variables(environment):
+        if variable not in VARIABLES and variable not in OTHERS:
+            close = closest_variable(variable, [*VARIABLES, *OTHERS])
+            hint = f"did you mean {close}?" if close else "docs/settings.md lists all settings"
+            yield SettingFault(variable, f"is ignored, because there is no such setting; {hint}")
+
+
+def unused_variables(environment: Mapping[str, str], command: str, used: Collection[str]) -> Iterator[SettingFault]:
+    """The unknown variables, and the sidecar settings that `command` does not read. `used` holds fields of Settings."""
+    yield from unknown_variables(environment)
+    for variable, text in meshq_variables(environment).items():
+        if text and (variable == "MESHQ_CONFIG" or (variable in VARIABLES and VARIABLES[variable] not in used)):
+            yield SettingFault(variable, f"is ignored, because it configures a sidecar and not `{command}`")
+
+
+def misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """(variable, field of Settings) for each variable of an app that is, or looks like, a sidecar setting."""
+    for variable in app_environment:
+        if variable.startswith("MESHQ_") and variable not in APP_VARIABLES and variable not in OTHERS:
+            close = closest_variable(variable, VARIABLES)
+            if close:
+                yield variable, VARIABLES[close]
+
+
+def changed(settings: Settings, names: Collection[str]) -> Iterator[str]:
+    """The fields among `names` that differ from their defaults."""
+    for field in fields(Settings):
+        default = field.default if field.default_factory is MISSING else field.default_factory()
+        if field.name in names and getattr(settings, field.name) != default:
+            yield field.name
+
+
+def ineffective_settings(settings: Settings) -> Iterator[SettingFault]:
+    """The settings that apply only together with another one, which is missing."""
+    has_tls = settings.broker_url.startswith("amqps:") or settings.registry_url.startswith("rediss")
+    for names, applies, reason in (
+        (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),
+        (("retry",), settings.durable, "while MESHQ_DURABLE is off"),
+        (TLS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),
+    ):
+        if not applies:
+            yield from (SettingFault(variable_of(name), f"has no effect {reason}") for name in changed(settings, names))
