@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ResponseError
 
-from meshq.adapters.redis.connecting import Sentinels, Tls, server_pool
+from meshq.adapters.redis.connecting import Sentinels, ServerLink, Tls, server_pool
 from meshq.adapters.redis.url import FAILURES, Address, RedisKind, explain, parse
 from meshq.core.names import show_server
 
@@ -104,8 +104,11 @@ class RedisAdministration:
 
     async def _cluster(self) -> list[Address]:
         """Every server of a cluster knows the others."""
-        async with self._client(self._url.hosts[0]) as client:
-            ranges = await _ask(client, "CLUSTER", "SLOTS")
+        link = ServerLink(server_pool(self._url.hosts[0], self._url, SECONDS, self._tls))
+        try:
+            ranges = await link.slot_ranges()
+        finally:
+            await link.close()
         return list(
             dict.fromkeys((server[0].decode(), int(server[1])) for _, _, *servers in ranges for server in servers)
         )

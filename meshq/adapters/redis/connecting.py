@@ -36,7 +36,16 @@ from redis.exceptions import (
     TryAgainError,
 )
 
-from meshq.adapters.redis.url import FAILURES, LOST, Address, Password, RedisKind, RedisUrl
+from meshq.adapters.redis.url import (
+    FAILURES,
+    LOST,
+    Address,
+    NotAClusterError,
+    Password,
+    RedisKind,
+    RedisUrl,
+    is_generic_error,
+)
 
 Tls = Callable[[], ssl.SSLContext]
 """Returns the context for the next connection. Certificates may be renewed at any time."""
@@ -117,6 +126,13 @@ class ServerLink:
             await self.rest()
             raise ReadOnlyError("it is a replica")
         self._demoted = False
+
+    async def slot_ranges(self) -> Any:
+        """The reply to CLUSTER SLOTS. Raises NotAClusterError, and the same errors as `check`."""
+        (ranges,) = await self.ask([RedisCommand("", ("CLUSTER", "SLOTS"))])
+        if isinstance(ranges, Exception):
+            raise NotAClusterError(str(ranges)) if is_generic_error(ranges) else ranges
+        return ranges
 
     async def rest(self) -> None:
         await self._redis.connection_pool.disconnect(inuse_connections=False)
@@ -316,9 +332,7 @@ class ClusterLink:
             return self._slots
 
     async def _map(self, address: Address) -> list[Address | None]:
-        (ranges,) = await self._server(address).ask([RedisCommand("", ("CLUSTER", "SLOTS"))])
-        if isinstance(ranges, Exception):
-            raise ranges
+        ranges = await self._server(address).slot_ranges()
         slots: list[Address | None] = [None] * SLOTS
         for first, last, (host, port, *_), *_ in ranges:
             named = host.decode() if host else ""
@@ -404,8 +418,11 @@ class Sentinels:
             await connection.send_command("SENTINEL", "MASTER", name)
             flat: list[Any] = await connection.read_response()
         except ResponseError as error:
-            if "No such master" in str(error):
-                return None
+            if is_generic_error(error):
+                # A Sentinel replies nil to this for an unknown name. Any other server fails again.
+                await connection.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
+                if await connection.read_response() is None:
+                    return None
             raise
         finally:
             await connection.disconnect()

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from redis.exceptions import NoPermissionError, RedisError
 
 from meshq.adapters.redis.connecting import RedisCommand, RedisConnection, TooLarge
-from meshq.adapters.redis.url import FAILURES, RedisUrl, explain, is_missing, is_of_its_keys
+from meshq.adapters.redis.url import FAILURES, FunctionMissingError, RedisUrl, explain, is_generic_error, is_of_its_keys
 from meshq.core.names import check_service
 from meshq.ports import Announced, NotAllowed, RegistryAway
 
@@ -59,9 +59,9 @@ class FunctionCall(NamedTuple):
 
 def library() -> str:
     """The library, as FUNCTION LOAD expects it."""
-    return f"#!lua name=meshq_{_digest()}\n" + "".join(
+    return f"#!lua name={library_name()}\n{_error_codes()}" + "".join(
         f"redis.register_function{{function_name='{function(name)}', flags={{{_flags(name)}}},"
-        f" callback=function(KEYS, ARGV)\n{source}end}}\n"
+        f" callback=with_error_codes(function(KEYS, ARGV)\n{source}end)}}\n"
         for name, source in _sources()
     )
 
@@ -69,7 +69,7 @@ def library() -> str:
 @cache
 def function(name: str) -> str:
     """The name by which Redis knows lua/<name>.lua."""
-    return f"meshq_{_digest()}_{name.replace('/', '_')}"
+    return f"{library_name()}_{name.replace('/', '_')}"
 
 
 def _flags(name: str) -> str:
@@ -77,9 +77,14 @@ def _flags(name: str) -> str:
 
 
 @cache
-def _digest() -> str:
-    text = "".join(f"{name} {_flags(name)}\n{source}" for name, source in _sources())
-    return hashlib.sha256(text.encode()).hexdigest()[:12]
+def library_name() -> str:
+    """The name of the library, which changes with its code. It is also the prefix of each function name."""
+    text = _error_codes() + "".join(f"{name} {_flags(name)}\n{source}" for name, source in _sources())
+    return f"meshq_{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+
+
+def _error_codes() -> str:
+    return (files(__package__) / "lua" / "errors.lua").read_text("utf-8")
 
 
 def _sources() -> Iterator[tuple[str, str]]:
@@ -87,7 +92,8 @@ def _sources() -> Iterator[tuple[str, str]]:
         folder = files(__package__) / "lua" / part
         known = {file.name.removesuffix(".lua"): file.read_text("utf-8") for file in folder.iterdir()}
         shared = known.pop(common)
-        yield from ((f"{part}/{name}", shared + source) for name, source in sorted(known.items()))
+        for name, source in sorted(known.items()):
+            yield f"{part}/{name}", (shared + source).replace("redis.call(", "checked_call(")
 
 
 async def evaluate(link: RedisConnection, calls: Sequence[FunctionCall]) -> list[Any]:
@@ -95,12 +101,15 @@ async def evaluate(link: RedisConnection, calls: Sequence[FunctionCall]) -> list
     of `RedisConnection.ask`."""
     commands = [_command(call) for call in calls]
     answers = await link.ask(commands)
-    missing = [n for n, answer in enumerate(answers) if is_missing(answer)]
+    missing = [n for n, answer in enumerate(answers) if is_generic_error(answer)]  # see lua/errors.lua
     if missing and await _may_load(link, commands[missing[0]].key):
         await link.tell_all(("FUNCTION", "LOAD", library()))
         again = await link.ask([commands[n] for n in missing])
         for n, answer in zip(missing, again, strict=True):
             answers[n] = answer
+    for n in missing:
+        if is_generic_error(answers[n]):
+            answers[n] = FunctionMissingError(str(answers[n]))
     return answers
 
 

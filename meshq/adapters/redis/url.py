@@ -153,6 +153,14 @@ FAILURES = (exceptions.RedisError, TimeoutError, OSError)
 RIGHTS = "`meshq policy apply` gives them to every service that its file names"
 
 
+class FunctionMissingError(exceptions.ResponseError):
+    """Redis did not run a function, and the library could not be loaded."""
+
+
+class NotAClusterError(exceptions.ResponseError):
+    """The server rejected CLUSTER SLOTS."""
+
+
 def explain(error: BaseException, url: RedisUrl, seconds: float) -> str:
     """`seconds` is the time that the caller waited for an answer."""
     if isinstance(error, TimeoutError):
@@ -165,8 +173,8 @@ def _fault(error: BaseException) -> str:
     match _root(error):
         case exceptions.AuthenticationError():
             return f"refuses the user or the password: check them in {VARIABLE}"
-        case exceptions.ResponseError() as refused if _lacks_a_right(refused):
-            return f"refuses a command: {_said(refused)}; give the user the rights that meshq needs: {RIGHTS}"
+        case exceptions.NoPermissionError() as refused:
+            return f"refuses a command: {refused}; give the user the rights that meshq needs: {RIGHTS}"
         case exceptions.ReadOnlyError():
             return f"is a replica: point {VARIABLE} at the master, or at the Sentinels with redis+sentinel://"
         case exceptions.OutOfMemoryError():
@@ -174,7 +182,7 @@ def _fault(error: BaseException) -> str:
         case exceptions.BusyLoadingError():
             return "is still loading its data and will answer when that is done"
         case exceptions.MasterDownError() | exceptions.ClusterDownError() as down:
-            return f"is down: {_said(down)}; a master and all its replicas are lost; bring one of them back (redis-cli --cluster check)"
+            return f"is down: {down}; a master and all its replicas are lost; bring one of them back (redis-cli --cluster check)"
         case exceptions.MovedError():
             return f"is a server of a cluster: give {VARIABLE} as redis+cluster://"
         case exceptions.AskError() | exceptions.TryAgainError():
@@ -187,38 +195,28 @@ def _fault(error: BaseException) -> str:
             return f"has an unknown host name: check {VARIABLE} and the DNS"
         case ConnectionRefusedError():
             return "does not accept connections: is it running?"
-        case exceptions.ResponseError() as refused if "cluster support disabled" in str(refused):
+        case NotAClusterError():
             return f"is not a cluster: give {VARIABLE} as redis:// or redis+sentinel://"
-        case exceptions.ResponseError() as refused if is_missing(refused):
-            return "lacks the functions of this version of meshq: start `meshq control` of this version, whose user may load them"
+        case FunctionMissingError() as missing:
+            return (
+                "lacks the functions of this version of meshq: start `meshq control` of this version, whose user may "
+                f"load them, or run `meshq check` ({missing})"
+            )
         case exceptions.ResponseError() as refused:
-            return f"refuses: {_said(refused)}"
+            return f"refuses: {refused}"
         case other:
             return f"cannot be used: {str(other) or type(other).__name__}"
 
 
-def is_missing(answer: object) -> bool:
-    """Whether Redis does not know the function."""
-    return isinstance(answer, exceptions.ResponseError) and str(answer).endswith("Function not found")
+def is_generic_error(reply: object) -> bool:
+    """Whether the reply is an error with the code ERR, whose cause only the command that was sent can narrow down."""
+    return type(reply) is exceptions.ResponseError and reply.status_code == "ERR"
 
 
 def is_of_its_keys(answer: object) -> bool:
     """Whether a function failed because of the data in its keys. Then the same function may work for other keys."""
-    return type(answer) is exceptions.ResponseError and " script: " in str(answer) and not _lacks_a_right(answer)
-
-
-_ACL_FAILURE_7_0 = "The user executing the script can't"
-_ACL_FAILURE = "ACL failure in script: "
-"""How Redis 7.2 and later, and Valkey, begin the error of a function that lacks a permission."""
-
-
-def _lacks_a_right(error: exceptions.ResponseError) -> bool:
-    return isinstance(error, exceptions.NoPermissionError) or str(error).startswith((_ACL_FAILURE, _ACL_FAILURE_7_0))
-
-
-def _said(error: BaseException) -> str:
-    text = str(error).removeprefix(_ACL_FAILURE)
-    return text.partition(" script: ")[0].removesuffix(".")  # the rest is the place in the script
+    # redis-py leaves an error code that it does not know at the start of the message.
+    return isinstance(answer, exceptions.ResponseError) and str(answer).startswith("BADDATA ")
 
 
 def _root(error: BaseException) -> BaseException:

@@ -50,7 +50,7 @@ class FastForwardRegistry(RegistryOn):
     The registry takes all its times from that clock. `make test-all` runs the same tests on other servers in real time.
     """
 
-    _READ_CLOCK = "local TIME = redis.call('TIME')"
+    _READ_CLOCK = "local TIME = checked_call('TIME')"
     _offset_ms = 0
 
     async def advance(self, ttls: float) -> None:

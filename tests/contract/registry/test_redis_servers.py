@@ -21,10 +21,11 @@ from meshq.core.instances import Load, State
 from meshq.core.names import OPERATOR
 from meshq.core.policy import Policy
 from meshq.core.reports import Report
-from meshq.ports import Announced, Once, OnceState, Registry, RegistryAway, RequestRecord, Store, StoreAway
+from meshq.ports import Announced, NotAllowed, Once, OnceState, Registry, RegistryAway, RequestRecord, Store, StoreAway
 from tests.contract.broker.backends import eventually
 from tests.contract.registry.backends import PROMPTLY, instance, only, waiting
 from tests.contract.store.backends import LONG, PATIENCE
+from tests.support.servers.find import own_redis
 from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.redis_sets import MASTER, PASSWORD, RedisCluster, Sentinel, TlsRedis, tls_redis
 from tests.support.users import MESH, RedisUsers, limited
@@ -129,8 +130,15 @@ async def test_command_denied_inside_a_function_is_reported_as_a_missing_permiss
     with redis.Redis.from_url(redis_url) as client:
         client.execute_command("ACL", "SETUSER", users.name(OPERATOR), "-zadd")
     async with both(users.of(OPERATOR)) as (registry, _):
-        with pytest.raises(RegistryAway, match="meshq policy apply"):
+        with pytest.raises(NotAllowed, match=r"ZADD.*meshq policy apply"):
             await registry.register(instance())
+
+
+async def test_command_disabled_on_the_server_is_not_mistaken_for_corrupt_data() -> None:
+    with own_redis({"rename-command": 'HGETALL ""'}) as server:
+        async with both(server.url) as (registry, _):
+            with pytest.raises(RegistryAway, match="HGETALL is unknown or disabled"):
+                await registry.subscriptions_of(["orders"])
 
 
 # --- a cluster ------------------------------------------------------------------------------------------------------------------

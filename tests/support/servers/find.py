@@ -6,7 +6,7 @@ its tests marked `docker` cover the containers.
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from tests.support.servers import rabbitmq, redis
@@ -97,11 +97,11 @@ def any_redis() -> Iterator[redis.RedisDatabases]:
 
 
 @contextmanager
-def own_redis() -> Iterator[redis.RedisServer]:
-    """Start a Redis. Raises NoServer."""
+def own_redis(options: Mapping[str, str] | None = None) -> Iterator[redis.RedisServer]:
+    """Start a Redis, with these additional redis.conf options. Raises NoServer."""
     port = free_port()
     with redis_host([port]) as host:
-        server = redis.RedisServer(host, port)
+        server = redis.RedisServer(host, port, options)
         server.start()
         yield server
 

@@ -124,9 +124,11 @@ def configuration(options: Mapping[str, str], *, sentinel: bool = False) -> str:
 class RedisServer(RedisDatabases):
     """A Redis that the tests started, so they may break it."""
 
-    def __init__(self, host: RedisHost, port: int) -> None:
+    def __init__(self, host: RedisHost, port: int, options: Mapping[str, str] | None = None) -> None:
         super().__init__(f"redis://{LOOPBACK}:{port}")
-        self._process = host.process(port, configuration({"databases": "256", "appendonly": "no"}), {})
+        self._process = host.process(
+            port, configuration({"databases": "256", "appendonly": "no", **(options or {})}), {}
+        )
 
     def start(self) -> None:
         """Returns when it answers. Does nothing while it runs."""
