@@ -36,7 +36,8 @@ def check(
     """Check the health of the mesh and its servers.
 
     It says what to do about each fault. Kubernetes is checked if kubectl has a cluster, unless `meshq dev` runs this
-    folder's mesh. RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL name them. Exits with 1 if
+    folder's mesh. RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL name them: each
+    operation that meshq needs is tried on temporary queues and keys, which is safe on a running mesh. Exits with 1 if
     anything is wrong (×); a warning (‼) does not count.
     """
     from meshq.control.checkup import Size

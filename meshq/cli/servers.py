@@ -2,21 +2,27 @@
 
 import asyncio
 import os
+import signal
 import ssl
-from collections.abc import Iterable, Iterator
+from collections.abc import Coroutine, Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp import url as amqp_url
 from meshq.adapters.amqp.administration import Administration
+from meshq.adapters.amqp.management import RabbitStats
+from meshq.adapters.amqp.probe import ListQueues, probe_broker
+from meshq.adapters.amqp.prometheus import RabbitPrometheus
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.redis import url as redis_url
 from meshq.adapters.redis.administration import RedisAdministration
+from meshq.adapters.redis.probe import probe_redis
 from meshq.adapters.tls import Renewed, context, shown_until
 from meshq.cli.exits import BAD_SETTINGS, leave, leaving_on_bad_settings
-from meshq.control.checkup import LARGEST, BrokerFacts, ShownCertificate, Size, of_broker, of_certificates, of_redis
-from meshq.core.findings import Finding
+from meshq.control.checkup import BrokerFacts, ShownCertificate, Size, of_broker, of_certificates, of_redis
+from meshq.core.definitions import as_object
+from meshq.core.findings import Finding, Health
 from meshq.kube.access import MeshAccess, Passwords, on_broker, on_redis, redis_user
 from meshq.settings.servers import read, tls_files
 
@@ -32,37 +38,65 @@ class AdministeredServers:
             with leaving_on_bad_settings():
                 settings = read(os.environ, [])
             self._broker_url = amqp_url.parse(settings.broker_url)
-            self.broker = Administration(settings.broker_url, os.environ.get("MESHQ_MANAGEMENT_URL", ""), SystemClock())
-            tls = Renewed(tls_files(os.environ)) if settings.registry_url.startswith("rediss") else None
-            self.redis = RedisAdministration(settings.registry_url, tls)
+            clock, management_url = SystemClock(), os.environ.get("MESHQ_MANAGEMENT_URL", "")
+            self.broker = Administration(settings.broker_url, management_url, clock)
+            self._statistics: dict[str, ListQueues] = {}
+            if urls := os.environ.get("MESHQ_PROMETHEUS_URLS"):
+                self._statistics["the Prometheus endpoints"] = RabbitPrometheus(settings.broker_url, urls, clock).queues
+            self._statistics["the management API"] = RabbitStats(settings.broker_url, management_url, clock).queues
+            self._mesh = settings.mesh
+            self._redis_tls = Renewed(tls_files(os.environ)) if settings.registry_url.startswith("rediss") else None
+            self.redis = RedisAdministration(settings.registry_url, self._redis_tls)
             self._redis_url = redis_url.parse(settings.registry_url)
         except (ValueError, OSError) as error:
             leave(BAD_SETTINGS, str(error))
 
     def check_broker(self, size: Size) -> Iterator[Finding]:
-        broker, url, vhost = self.broker, self._broker_url, self._broker_url.vhost
+        url = self._broker_url
         yield from _certificates(url.hosts if url.tls else ())
+        try:
+            facts = self._broker_facts()
+        except OSError as error:
+            yield Finding(Health.BAD, "cannot read the broker's configuration", str(error))
+        else:
+            yield from of_broker(facts, url.vhost, size)
+            has_alarm = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in facts.nodes)
+            if has_alarm or url.vhost not in {vhost["name"] for vhost in facts.vhosts}:
+                return  # reported above, and the probe could only fail
+        yield from _run_probe(probe_broker(url, context(*tls_files(os.environ)) if url.tls else None, self._statistics))
+
+    def _broker_facts(self) -> BrokerFacts:
+        broker, vhost = self.broker, self._broker_url.vhost
         vhosts = broker.said("vhosts?columns=name")
-        there = vhost in {each["name"] for each in vhosts}
+        exists = vhost in {each["name"] for each in vhosts}
         operators = [{**each, "operator": True} for each in broker.said("operator-policies")]
-        nodes = broker.said("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions")
-        takes_none = any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in nodes)
-        queues = f"queues/{quote(vhost, safe='')}?columns=name,members,online"
-        facts = BrokerFacts(
-            broker.said("overview?columns=rabbitmq_version"),
-            nodes,
+        return BrokerFacts(
+            as_object(broker.said("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
+            broker.said("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions"),
             vhosts,
             [*broker.said("policies"), *operators],
             broker.said("vhost-limits"),
-            broker.said(queues) if there else [],
-            broker.refusal(vhost, LARGEST) if there and not takes_none else None,
+            broker.said(f"queues/{quote(vhost, safe='')}?columns=name,members,online") if exists else [],
         )
-        yield from of_broker(facts, vhost, size)
 
     def check_redis(self, size: Size) -> Iterator[Finding]:
         yield from _certificates(self._redis_url.hosts if self._redis_url.tls else ())
-        info, is_open = asyncio.run(self.redis.info())
-        yield from of_redis(info, is_open, size, datetime.now(UTC))
+        probed = _run_probe(probe_redis(self._redis_url, self._redis_tls, self._mesh))
+        try:
+            info, is_open = asyncio.run(self.redis.info())
+            yield from of_redis(info, is_open, size, datetime.now(UTC))
+        except OSError as error:
+            yield Finding(Health.BAD, "cannot read the server's configuration", str(error))
+        yield from probed
+
+
+def _run_probe(probe: Coroutine[None, None, list[Finding]]) -> list[Finding]:
+    """SIGTERM acts like Ctrl-C meanwhile, so that the probe still cleans up."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        return asyncio.run(probe)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:

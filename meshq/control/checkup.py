@@ -9,20 +9,16 @@ from typing import Any, NamedTuple
 from meshq.control.overview import problems
 from meshq.control.overview.state import Overview
 from meshq.core import topology
-from meshq.core.findings import Finding, Health, good, lasting, recent, some, unless
+from meshq.core.definitions import as_object, counts_messages
+from meshq.core.findings import Finding, Health, good, lasting, some, unless
 from meshq.core.units import counted
 
-LEAST_RABBITMQ, LEAST_REDIS = (3, 10), (7, 0)
-"""RabbitMQ 3.10 is the first to lose no dead letters of quorum queues. Redis 7.0 is the first with functions and ACL
-selectors."""
 LOSING = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """Settings of a policy that lose queues or messages."""
 LIMITS = ("max-length", "max-length-bytes")
 BROKER_CONNECTIONS, BROKER_CHANNELS, REDIS_CONNECTIONS = 2, 7, 5
 """Per sidecar whose app serves one major version. docs/deploying.md, "What a mesh takes of the broker", lists what adds
 to these."""
-LARGEST = 4 * 2**20
-"""The default of MESHQ_MAX_BODY, in bytes."""
 CLOCKS_APART = 30
 """The most seconds that the clock of Redis may differ from this machine's."""
 
@@ -68,13 +64,13 @@ class BrokerFacts(NamedTuple):
     """Including operator policies."""
     limits: list[dict[str, Any]]
     queues: list[dict[str, Any]]
-    refused: str | None = None
-    """Why the broker refuses a message of LARGEST bytes; "" if it accepts one, None if that could not be tested."""
 
 
 def of_broker(facts: BrokerFacts, vhost: str, size: Size) -> Iterator[Finding]:
-    version = str(facts.overview.get("rabbitmq_version"))
-    yield recent("RabbitMQ", version, LEAST_RABBITMQ)
+    yield good(f"RabbitMQ {facts.overview.get('rabbitmq_version', 'of an unknown version')}")
+    if not counts_messages(facts.overview):
+        hint = "rates are missing or estimated: set management.rates_mode = basic and enable the metrics collector"
+        yield Finding(Health.WARNING, "the management API reports no message rates", hint)
     yield from _nodes(facts.nodes)
     if vhost not in {each["name"] for each in facts.vhosts}:
         hint = "`meshq policy apply` makes it, or `rabbitmqctl add_vhost`"
@@ -83,14 +79,10 @@ def of_broker(facts: BrokerFacts, vhost: str, size: Size) -> Iterator[Finding]:
     yield good(f"the virtual host {vhost} is there")
     yield from list(_policies(facts.policies, vhost)) or [good("no policy limits the queues of the mesh")]
     yield from _limits(facts.limits, vhost, size)
-    if facts.refused is not None:
-        largest = f"messages of {LARGEST // 2**20} MiB"
-        hint = f"{facts.refused}: set max_message_size = {4 * LARGEST} in rabbitmq.conf, or MESHQ_MAX_BODY lower"
-        yield unless(facts.refused, f"it takes {largest}", Finding(Health.WARNING, f"it takes no {largest}", hint))
     lost = [
         queue["name"]
         for queue in facts.queues
-        if queue.get("members") and 2 * len(queue.get("online") or ()) <= len(queue["members"])
+        if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
     ]
     hint = f"start the nodes that are down; it concerns {some(lost)}"
     yield unless(
@@ -112,6 +104,8 @@ def _nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
             Health.WARNING, "there are fewer than three nodes", "the mesh stops when one node fails: add nodes"
         )
     for alarm, what in (("mem_alarm", "memory"), ("disk_free_alarm", "disk")):
+        if not any(alarm in node for node in nodes):  # statistics are disabled
+            continue
         full = [node["name"] for node in nodes if node.get(alarm)]
         hint = f"the broker takes no message until {some(full)} has more of it"
         yield unless(full, f"there is enough {what}", Finding(Health.BAD, f"{what} runs out", hint))
@@ -130,20 +124,27 @@ def _policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Finding]:
             if policy.get("vhost") == vhost
             and bool(policy.get("operator")) is operators
             and policy.get("apply-to") in ("all", "queues", "quorum_queues")
-            and re.search(policy.get("pattern", ""), topology.work_queue("orders.v1"))
+            and _matches_work_queues(policy.get("pattern", ""))
         ]
         if not fitting:
             continue
         policy = max(fitting, key=lambda each: each.get("priority", 0))
-        for name in policy.get("definition", {}):
+        for name in as_object(policy.get("definition")):
             if name in LOSING:
                 yield Finding(Health.BAD, f"the policy {policy['name']} {LOSING[name]} of the mesh ({name})", hint)
             elif name in LIMITS:
                 yield Finding(Health.WARNING, f"the policy {policy['name']} limits queues of the mesh ({name})", hint)
 
 
+def _matches_work_queues(pattern: str) -> bool:
+    try:
+        return re.search(pattern, topology.work_queue("orders.v1")) is not None
+    except re.error:  # PCRE syntax that Python lacks
+        return False
+
+
 def _limits(limits: list[dict[str, Any]], vhost: str, size: Size) -> Iterator[Finding]:
-    (given,) = [each.get("value", {}) for each in limits if each.get("vhost") == vhost] or [{}]
+    (given,) = [as_object(each.get("value")) for each in limits if each.get("vhost") == vhost] or [{}]
     needs = {"max-queues": size.queues, "max-connections": BROKER_CONNECTIONS * size.pods}
     for name, need in needs.items():
         most, what = given.get(name, -1), name.removeprefix("max-")
@@ -156,7 +157,8 @@ def _limits(limits: list[dict[str, Any]], vhost: str, size: Size) -> Iterator[Fi
 
 def of_redis(info: Mapping[str, Any], is_open: bool, size: Size, now: datetime) -> Iterator[Finding]:
     """`info`: the INFO of a master. `is_open`: Redis needs no password. `now`: by this machine's clock."""
-    yield recent("Redis", str(info.get("redis_version")), LEAST_REDIS)
+    # Valkey also reports a redis_version, which is always 7.2.4.
+    yield good(f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}")
     policy, most = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
     hint = "set maxmemory-policy noeviction: the mesh forgets a deleted instance"
     yield unless(

@@ -5,6 +5,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from meshq.core.definitions import as_object
 from meshq.core.findings import Finding, Health, good
 from meshq.core.subscription_parsing import name_of
 from meshq.core.subscriptions import Existing, Mode
@@ -57,8 +58,8 @@ def of_share(queue: Queue, percent: int) -> Finding:
 
 def _dead_letters(queue: Queue) -> Existing | None:
     """Where the broker sends the messages that a consumer rejects. A queue argument overrides a policy."""
-    said = dict(_object(queue, "effective_policy_definition"))
-    said |= {name.removeprefix("x-"): value for name, value in _object(queue, "arguments").items()}
+    said = dict(as_object(queue.get("effective_policy_definition")))
+    said |= {name.removeprefix("x-"): value for name, value in as_object(queue.get("arguments")).items()}
     exchange, key = said.get("dead-letter-exchange"), said.get("dead-letter-routing-key", "")
     if queue.get("type") == "stream" or not (exchange or (exchange == "" and key not in ("", queue["name"]))):
         return None
@@ -66,7 +67,7 @@ def _dead_letters(queue: Queue) -> Existing | None:
 
 
 def is_single(queue: Queue) -> bool:
-    return _object(queue, "arguments").get("x-single-active-consumer") is True
+    return as_object(queue.get("arguments")).get("x-single-active-consumer") is True
 
 
 def settings(queue: Queue) -> dict[str, Any]:
@@ -94,7 +95,7 @@ def shares(
     """
     consumers = queue.get("consumer_details", [])
     ours = {_channel(each) for each in consumers if each.get("consumer_tag") == CONSUMER} - {""}
-    taken = {each["name"]: _taken(each) for each in channels}
+    taken = {each["name"]: _taken(each) for each in channels if "name" in each}
     by_sidecars = sum(taken[each] for each in ours) if ours <= taken.keys() else None
     by_old = None if by_sidecars is None else max(0.0, _taken(queue) - by_sidecars)
     both = (by_sidecars or 0.0) + (by_old or 0.0)
@@ -120,14 +121,9 @@ def shares(
     ]
 
 
-def _object(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    """A nested JSON object. RabbitMQ may omit an empty one or encode it as `[]` (rabbitmq-server issue 2684)."""
-    return parent.get(key) or {}
-
-
 def _channel(of: Mapping[str, Any]) -> str:
     """The channel of a consumer; "" while it opens or closes."""
-    return str(_object(of, "channel_details").get("name", ""))
+    return str(as_object(of.get("channel_details")).get("name", ""))
 
 
 def _taken(of: Mapping[str, Any]) -> float:
@@ -136,4 +132,4 @@ def _taken(of: Mapping[str, Any]) -> float:
 
 
 def _rate(of: Mapping[str, Any], what: str) -> float:
-    return float(_object(_object(of, "message_stats"), f"{what}_details").get("rate", 0.0))
+    return float(as_object(as_object(of.get("message_stats")).get(f"{what}_details")).get("rate", 0.0))

@@ -2,7 +2,7 @@
 and its differences from the actual state."""
 
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
 from typing import Any, Literal, NamedTuple
 
@@ -25,6 +25,17 @@ IDENTITY = {
     "topic_permissions": ("vhost", "user", "exchange"),
 }
 """Kind -> the keys that identify an object, with the kinds in the order of creation."""
+
+
+def as_object(value: object) -> dict[str, Any]:
+    """A JSON object from the management API, which may omit an empty one or encode it as `[]` (rabbitmq-server issue
+    2684). That also happens to a response or a list item in which none of the requested columns exists."""
+    return value if isinstance(value, dict) else {}
+
+
+def counts_messages(overview: Mapping[str, Any]) -> bool:
+    """Whether the broker counts published and consumed messages, according to its `/api/overview`."""
+    return overview.get("rates_mode") in ("basic", "detailed") and not overview.get("disable_stats")
 
 
 def objects(topology: Topology, vhost: str) -> Definitions:
@@ -115,7 +126,7 @@ def _same(wanted: dict[str, Any], found: dict[str, Any]) -> bool:
             if set(value) != set(_tags(found)):
                 return False
         elif isinstance(value, dict):
-            if not _same(value, found.get(name) or {}):
+            if not _same(value, as_object(found.get(name))):
                 return False
         elif found.get(name) != value:
             return False

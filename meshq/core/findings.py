@@ -48,15 +48,6 @@ def numbers_of(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
-def recent(what: str, version: str, least: tuple[int, int]) -> Finding:
-    wanted = ".".join(map(str, least))
-    return unless(
-        numbers_of(version) < least,
-        f"{what} {version}",
-        Finding(Health.BAD, f"{what} {version} is too old", f"meshq needs {wanted} or later"),
-    )
-
-
 def some(names: Iterable[str], most: int = 3) -> str:
     every = list(names)
     return ", ".join(every[:most]) + (f" and {len(every) - most} more" if len(every) > most else "")

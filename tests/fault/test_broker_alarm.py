@@ -9,9 +9,10 @@ import pytest
 import uvloop
 
 from meshq.adapters.amqp import broker, channel
-from meshq.adapters.amqp.administration import Administration
 from meshq.adapters.amqp.broker import AmqpBroker
+from meshq.adapters.amqp.probe import probe_broker
 from meshq.adapters.amqp.publisher import WINDOW_BYTES, WINDOW_MESSAGES
+from meshq.adapters.amqp.url import parse
 from meshq.adapters.clock import SystemClock
 from meshq.ports import BrokerAway, BrokerState, Delivery, Published
 from tests.contract.broker.backends import Recorder, eventually, message, published, queue
@@ -142,8 +143,8 @@ def test_message_over_the_brokers_size_limit_fails_no_other_call(node: Cluster) 
     limit = "application:set_env(rabbit, max_message_size, {0}), persistent_term:put(max_message_size, {0})."
     node.nodes[0].ctl("eval", limit.format(524_288))
     try:
-        reason = Administration(node.url("/"), node.management_url, SystemClock()).refusal("/", 2**20)
-        assert reason == "message size 1048576 is larger than configured max size 524288"  # as `meshq check` shows it
+        findings = asyncio.run(probe_broker(parse(node.url("/")), None, {}))
+        assert [finding.what for finding in findings if finding.hint] == ["cannot publish a message of 4 MiB"]
         harness.run(test)
     finally:
         node.nodes[0].ctl("eval", limit.format(16 * 2**20))

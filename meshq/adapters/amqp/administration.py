@@ -2,14 +2,13 @@
 no `rabbitmqctl`."""
 
 import json
-import re
 import time
 from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp.management import endpoint
-from meshq.core.definitions import IDENTITY, Definitions, Difference, differences
+from meshq.core.definitions import IDENTITY, Definitions, Difference, as_object, differences
 from meshq.ports import Clock
 
 SECONDS = 60.0
@@ -31,17 +30,6 @@ class Administration:
             return json.loads(self._endpoint.ask(f"/api/{path}", seconds=seconds))
         except (ValueError, RecursionError) as error:
             raise self._endpoint.other() from error
-
-    def refusal(self, vhost: str, size: int) -> str | None:
-        """The broker's refusal of a message of `size` bytes; "" if it takes the message, None if this user may not try.
-        The message is for a queue that does not exist, so nobody gets it."""
-        message = {"routing_key": "meshq-check", "properties": {}, "payload": "x" * size, "payload_encoding": "string"}
-        try:
-            self._change(f"exchanges/{quote(vhost, safe='')}/amq.default/publish", "POST", message)
-        except OSError as error:
-            said = re.search(r"message size .*? max size \d+", str(error))
-            return said[0] if said else None
-        return ""
 
     def differences(self, wanted: Definitions) -> list[Difference]:
         """How the broker differs from `wanted`. The user who asks is left out: another password or fewer rights would
@@ -66,8 +54,8 @@ class Administration:
     def _wait_running(self, vhost: str) -> None:
         end = self._clock.monotonic() + SECONDS
         while True:
-            said = self.said(f"vhosts/{quote(vhost, safe='')}")
-            if all(state == "running" for state in said.get("cluster_state", {}).values()):
+            states = as_object(self.said(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
+            if all(state == "running" for state in states.values()):
                 return
             if self._clock.monotonic() > end:
                 raise OSError(f"the broker did not start the virtual host {vhost} on all nodes in {SECONDS:g} s")

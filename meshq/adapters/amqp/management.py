@@ -10,7 +10,8 @@ messages whatever it holds.
 In two cases a missing figure is 0: acknowledgements of a queue that never had a consumer, and all statistics of a queue
 that is empty and was not used since the broker started. If such statistics were lost after all, the counter falls and
 comes back, which meshq.core.scaling.counting recognises. With `management.rates_mode = none` the broker keeps no
-statistics of any queue. So if no queue has any, this adapter asks for the mode."""
+statistics of any queue. So if no queue has any, this adapter asks for the mode. If statistics are disabled
+altogether, listing fails, so that callers report it and fall back to AMQP."""
 
 import asyncio
 import base64
@@ -27,6 +28,7 @@ from typing import Any, TypeVar
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from meshq.adapters.amqp import url as amqp_url
+from meshq.core.definitions import as_object, counts_messages
 from meshq.core.names import show_server
 from meshq.ports import Clock, QueueStats
 
@@ -47,9 +49,11 @@ COLUMNS = (
     "message_stats.deliver_no_ack",
     "message_stats.get_no_ack",
 )
-OVERVIEW = "/api/overview?columns=rates_mode"
-KEEPS_COUNTS = ("basic", "detailed")
-"""The values of `rates_mode` with which the broker counts messages."""
+OVERVIEW = "/api/overview?columns=rates_mode,disable_stats"
+STATISTICS_DISABLED = (
+    "the broker's queue statistics are disabled: remove management_agent.disable_metrics_collector and "
+    "management.disable_stats from rabbitmq.conf"
+)
 DONE = ("ack", "deliver_no_ack", "get_no_ack")
 """The three ways in which a consumer takes a message from a queue."""
 NOBODY_KNOWS = frozenset({None, "down", "minority", "crashed", "stopped", "terminated"})
@@ -72,15 +76,21 @@ class RabbitStats:
         answer = self._answer(self._target)
         if not isinstance(answer, list) or not all(isinstance(queue, dict) for queue in answer):
             raise self._endpoint.other()
-        counts = not answer or any("message_stats" in queue for queue in answer) or self._keeps_counts()
+        if not answer or any("message_stats" in queue for queue in answer):
+            counts = True
+        else:
+            overview = self._overview()
+            # With management.enable_queue_totals, a broker without statistics still reports depths.
+            if overview.get("disable_stats") and not any("messages_ready" in queue for queue in answer):
+                raise OSError(STATISTICS_DISABLED)
+            counts = counts_messages(overview)
         return list(_read(answer, self._clock.mesh_ms() / 1000, counts))
 
-    def _keeps_counts(self) -> bool:
+    def _overview(self) -> dict[str, Any]:
         try:
-            overview = self._answer(OVERVIEW)
+            return as_object(self._answer(OVERVIEW))
         except OSError:
-            return False
-        return isinstance(overview, dict) and overview.get("rates_mode") in KEEPS_COUNTS
+            return {}
 
     def _answer(self, target: str) -> Any:
         """Raises OSError."""
@@ -95,20 +105,22 @@ def _read(queues: Iterable[dict[str, Any]], now: float, counts: bool) -> Iterabl
     """`counts` says whether the broker counts the messages that leave its queues."""
     for queue in queues:
         name = str(queue.get("name", ""))
-        single = _part(queue, "arguments").get("x-single-active-consumer") is True if "arguments" in queue else None
+        single = (
+            as_object(queue.get("arguments")).get("x-single-active-consumer") is True if "arguments" in queue else None
+        )
         if queue.get("state") in NOBODY_KNOWS or not queue.get("leader", True):
             yield QueueStats(name, single=single)
             continue
         stamp = _number(queue.get("head_message_timestamp"))
-        stats = _part(queue, "message_stats")
+        stats = as_object(queue.get("message_stats"))
         yield QueueStats(
             name,
             ready=count(queue.get("messages_ready")),
             in_flight=count(queue.get("messages_unacknowledged")),
             consumers=count(queue.get("consumers")),
             oldest_age_seconds=None if stamp is None else max(0.0, now - stamp),
-            in_rate=_number(_part(stats, "publish_details").get("rate")),
-            out_rate=_number(_part(stats, "deliver_get_details").get("rate")),
+            in_rate=_number(as_object(stats.get("publish_details")).get("rate")),
+            out_rate=_number(as_object(stats.get("deliver_get_details")).get("rate")),
             done=_done(queue) if counts else None,
             single=single,
         )
@@ -118,18 +130,12 @@ def _done(queue: dict[str, Any]) -> float | None:
     if "message_stats" not in queue:
         empty = queue.get("messages_ready") == 0 and queue.get("messages_unacknowledged") == 0
         return 0.0 if empty else None
-    stats = _part(queue, "message_stats")
+    stats = as_object(queue.get("message_stats"))
     if "ack" not in stats:
         return 0.0 if _number(stats.get("publish")) is not None else None
     counted = [_number(stats.get(each, 0)) for each in DONE]
     known = [each for each in counted if each is not None]
     return sum(known) if len(known) == len(counted) else None
-
-
-def _part(whole: dict[str, Any], name: str) -> dict[str, Any]:
-    """The map at `name`; an empty one if there is none."""
-    found = whole.get(name)
-    return found if isinstance(found, dict) else {}
 
 
 def _number(value: Any) -> float | None:

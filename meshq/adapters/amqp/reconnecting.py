@@ -69,7 +69,7 @@ class Reconnecting:
         connect."""
         self._stop.set()
         self.fault = "closed"
-        if self.connection is not None and not await _say_goodbye(self.connection, timeout):
+        if self.connection is not None and not await say_goodbye(self.connection, timeout):
             logger.warning("%s: the broker did not confirm the end of the connection in %.0f s", self.name, timeout)
 
     def cut(self) -> None:
@@ -84,7 +84,7 @@ class Reconnecting:
             return error
         try:
             reason = await self._run_session(connection)
-            await _say_goodbye(connection, GOODBYE_TIMEOUT)
+            await say_goodbye(connection, GOODBYE_TIMEOUT)
             return reason
         finally:
             connection.cut()  # never two connections at once
@@ -129,19 +129,26 @@ class Reconnecting:
         self.on_change()
 
     def _parameters(self, host: str, port: int) -> pika.ConnectionParameters:
-        return pika.ConnectionParameters(
-            host=host,
-            port=port,
-            virtual_host=self.url.vhost,
-            credentials=pika.PlainCredentials(self.url.user, self.password()),
-            heartbeat=HEARTBEAT,
-            blocked_connection_timeout=None,  # the publisher reports a blocked connection, and waits
-            client_properties={"connection_name": self.name, "product": "meshq"},
-            ssl_options=None if self.tls is None else pika.SSLOptions(self.tls(), host),
-        )
+        tls = None if self.tls is None else self.tls()
+        return connection_parameters(self.url, host, port, self.name, self.password(), tls)
 
 
-async def _say_goodbye(connection: FastConnection, timeout: float) -> bool:
+def connection_parameters(
+    url: AmqpUrl, host: str, port: int, name: str, password: str, tls: ssl.SSLContext | None
+) -> pika.ConnectionParameters:
+    return pika.ConnectionParameters(
+        host=host,
+        port=port,
+        virtual_host=url.vhost,
+        credentials=pika.PlainCredentials(url.user, password),
+        heartbeat=HEARTBEAT,
+        blocked_connection_timeout=None,  # the publisher reports a blocked connection, and waits
+        client_properties={"connection_name": name, "product": "meshq"},
+        ssl_options=None if tls is None else pika.SSLOptions(tls, host),
+    )
+
+
+async def say_goodbye(connection: FastConnection, timeout: float) -> bool:
     """Close the connection. Returns whether the broker confirmed that within `timeout` seconds."""
     if connection.is_open:
         connection.close()

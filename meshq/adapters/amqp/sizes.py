@@ -111,6 +111,8 @@ class Sizes:
             await channel.call(channel.inner.confirm_delivery, ack_nack_callback=lambda _: None)
             channel.close()
         except ChannelLost as lost:
+            if lost.code == PRECONDITION_FAILED and not self.learn(lost):
+                self.largest = self._taken  # the text names no limit, so use the largest size known to work
             # The broker checks the size first, so another refusal means that the size is accepted.
-            return lost.code != 0 and not self.learn(lost)
+            return lost.code not in (0, PRECONDITION_FAILED)
         return True

@@ -1,9 +1,12 @@
 """`meshq check --pre` on real servers."""
 
+import json
+
 import pytest
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
+from tests.support.servers.find import own_rabbitmq
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis_sets import tls_redis
 
@@ -19,13 +22,26 @@ def urls(cluster: Cluster, vhost: str, redis_url: str) -> dict[str, str]:
     }
 
 
+def created_objects(cluster: Cluster, vhost: str) -> list[str]:
+    definitions = cluster.management.request("GET", f"definitions/{vhost}")
+    return [item["name"] for kind in ("queues", "exchanges") for item in definitions[kind]]
+
+
+def errors(environment: dict[str, str]) -> list[dict[str, str]]:
+    done = CliRunner(env=environment).invoke(app, ["check", "--pre", "-o", "json"])
+    assert done.exit_code == 1
+    return [row for row in json.loads(done.stdout) if row["health"] == "bad"]
+
+
 def test_it_looks_at_both_servers(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
     environment = urls(rabbitmq, vhost, redis_url)
     done = CliRunner(env=environment).invoke(app, ["check", "--pre"])
     assert done.exit_code == 0, done.stdout
+    assert "cannot" not in done.stdout
+    assert created_objects(rabbitmq, vhost) == []
     for line in (
         f"√ the virtual host {vhost} is there",
-        "√ it takes messages of 4 MiB",
+        "√ can publish a message of 4 MiB",
         "√ every queue has a majority",
         "√ it keeps every key",
     ):
@@ -40,6 +56,40 @@ def test_it_looks_at_both_servers(rabbitmq: Cluster, vhost: str, redis_url: str)
     assert "× it cannot be looked at" in done.stdout.splitlines()
 
 
+@pytest.mark.parametrize("denied", [pytest.param("configure", marks=pytest.mark.long), "write"])
+def test_missing_broker_permission_fails_the_check_and_leaves_nothing_behind(
+    rabbitmq: Cluster, vhost: str, redis_url: str, denied: str
+) -> None:
+    configure, write, read = ("^$" if name == denied else ".*" for name in ("configure", "write", "read"))
+    rabbitmq.management.permit(vhost, rabbitmq.user, (configure, write, read))
+    (error,) = errors(urls(rabbitmq, vhost, redis_url))
+    assert error["what"].startswith("cannot declare")
+    assert "set_permissions" in error["hint"]
+    assert created_objects(rabbitmq, vhost) == []
+
+
+@pytest.mark.long
+def test_policy_that_hides_unroutable_messages_fails_the_check(rabbitmq: Cluster, vhost: str, redis_url: str) -> None:
+    request = rabbitmq.management.request
+    request("PUT", f"queues/{vhost}/rest", {"durable": True})
+    request("POST", f"bindings/{vhost}/e/amq.fanout/q/rest", {})
+    policy = {"pattern": "^meshq", "apply-to": "exchanges", "definition": {"alternate-exchange": "amq.fanout"}}
+    request("PUT", f"policies/{vhost}/rest", policy)
+    assert [error["what"] for error in errors(urls(rabbitmq, vhost, redis_url))] == [
+        "cannot detect unroutable messages"
+    ]
+
+
+@pytest.mark.long
+def test_broker_without_statistics_fails_the_check_unless_prometheus_has_them(redis_url: str) -> None:
+    with own_rabbitmq(1, "management_agent.disable_metrics_collector = true") as broker:
+        environment = urls(broker, "/", redis_url)
+        (error,) = errors(environment)
+        assert "disable_metrics_collector" in error["hint"]
+        environment["MESHQ_PROMETHEUS_URLS"] = broker.prometheus_urls
+        assert CliRunner(env=environment).invoke(app, ["check", "--pre"]).exit_code == 0
+
+
 @pytest.mark.docker
 def test_it_names_the_limits_of_a_small_managed_broker(rabbitmq4: Cluster, redis_url: str) -> None:
     vhost = rabbitmq4.new_vhost()
@@ -47,7 +97,7 @@ def test_it_names_the_limits_of_a_small_managed_broker(rabbitmq4: Cluster, redis
     done = CliRunner(env=urls(rabbitmq4, vhost, redis_url)).invoke(app, arguments)
     rabbitmq4.delete_vhost(vhost)
     for found in (
-        "‼ it takes no messages of 4 MiB",
+        "‼ cannot publish a message of 4 MiB",
         "‼ the policy plan limits queues of the mesh (max-length)",
         f"and {vhost} may have 1000",
     ):

@@ -52,6 +52,13 @@ def telling(answer: Callable[[Asked], Told]) -> Iterator[tuple[int, list[Asked]]
             else:
                 self._tell(told)
 
+        def do_PUT(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.do_GET()
+
+        def do_POST(self) -> None:
+            self.do_PUT()
+
         def _tell(self, told: Told) -> None:
             self.send_response(told.status)
             if told.chunked:

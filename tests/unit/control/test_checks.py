@@ -31,13 +31,12 @@ NOW = datetime(2026, 6, 1, tzinfo=UTC)
 SIZE = Size(services=10, pods=30)
 NODE = {"running": True, "mem_alarm": False, "disk_free_alarm": False, "partitions": []}
 WELL = BrokerFacts(
-    overview={"rabbitmq_version": "4.1.0"},
+    overview={"rabbitmq_version": "4.1.0", "rates_mode": "basic"},
     nodes=[{**NODE, "name": f"rabbit@{n}"} for n in range(3)],
     vhosts=[{"name": "shop"}],
     policies=[],
     limits=[],
     queues=[{"name": "meshq.orders.v1.work", "members": ["a", "b", "c"], "online": ["a", "b"]}, {"name": "classic"}],
-    refused="",
 )
 REDIS = {
     "redis_version": "7.2.4",
@@ -79,7 +78,7 @@ def policy(definition: dict[str, Any], **other: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("other", "health", "what"),
     [
-        ({"overview": {"rabbitmq_version": "3.9.29"}}, Health.BAD, "RabbitMQ 3.9.29 is too old"),
+        ({"overview": {"rates_mode": "none"}}, Health.WARNING, "no message rates"),
         ({"nodes": WELL.nodes[:1]}, Health.WARNING, "there are fewer than three nodes"),
         ({"nodes": [*WELL.nodes[:2], {**NODE, "name": "c", "running": False}]}, Health.BAD, "2 of 3 nodes run"),
         ({"nodes": [*WELL.nodes[:2], {**NODE, "name": "c", "mem_alarm": True}]}, Health.BAD, "memory runs out"),
@@ -104,7 +103,6 @@ def policy(definition: dict[str, Any], **other: Any) -> dict[str, Any]:
             Health.BAD,
             "1 queue without a majority",
         ),
-        ({"refused": "message size 4194304 is larger"}, Health.WARNING, "it takes no messages of 4 MiB"),
     ],
 )
 def test_what_is_wrong_with_a_broker_is_said(other: dict[str, Any], health: Health, what: str) -> None:
@@ -112,6 +110,15 @@ def test_what_is_wrong_with_a_broker_is_said(other: dict[str, Any], health: Heal
     assert found.health is health
     assert what in found.what
     assert found.hint
+
+
+def test_empty_or_omitted_management_fields_are_not_errors() -> None:
+    facts = WELL._replace(
+        policies=[policy({}) | {"definition": []}, policy({"expires": 1}, pattern=r"^\Qother\E")],
+        limits=[{"vhost": "shop", "value": []}],
+        queues=[{"name": "new", "members": ["a", "b", "c"]}],
+    )
+    assert faults(of_broker(facts, "shop", SIZE)) == []
 
 
 def test_of_several_policies_the_one_that_counts_is_looked_at() -> None:
@@ -126,7 +133,6 @@ def test_of_several_policies_the_one_that_counts_is_looked_at() -> None:
 @pytest.mark.parametrize(
     ("other", "is_open", "what"),
     [
-        ({"redis_version": "6.2.0"}, False, "Redis 6.2.0 is too old"),
         ({"maxmemory_policy": "volatile-lru"}, False, "it deletes keys when it is full (volatile-lru)"),
         ({"aof_enabled": 0}, False, "it forgets the latest changes when it restarts"),
         ({"maxclients": 100}, False, "30 pods need up to 150 connections, and it takes 100"),

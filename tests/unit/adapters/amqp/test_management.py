@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from meshq.adapters.amqp import management
+from meshq.adapters.amqp.administration import Administration
 from meshq.adapters.amqp.management import Endpoint, RabbitStats
 from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.core.definitions import Difference
 from meshq.core.scaling.counting import Counters, Increase
 from meshq.ports import QueueStats
 from tests.support.fakes.http_node import Asked, Told, telling
@@ -135,6 +137,21 @@ def test_a_broker_that_does_not_count_says_nothing_of_what_left(overview: Any) -
     used = {"name": "used", "message_stats": {"publish": 1}}
     found, asked = queues([{"name": "q", **empty}, used], overview=overview)
     assert (found[0].done, len(asked)) == (0.0, 1), "one that counts one queue counts all"
+
+
+def test_disabled_statistics_are_an_error_unless_depths_are_reported() -> None:
+    overview = {"rates_mode": "basic", "disable_stats": True}
+    with pytest.raises(OSError, match="disable_metrics_collector"):
+        queues([{"name": "q"}], overview=overview)
+    found, _ = queues([{"name": "q", "messages_ready": 0, "messages_unacknowledged": 0}], overview=overview)
+    assert found == [QueueStats("q", ready=0, in_flight=0)]
+
+
+def test_new_virtual_host_with_an_empty_cluster_state_gets_its_definitions() -> None:
+    with telling(lambda _: Told(b'{"cluster_state": []}')) as (port, asked):
+        broker = Administration("amqp://h", f"http://127.0.0.1:{port}", SystemClock())
+        broker.bring([Difference("add", "vhosts", {"name": "shop"})])
+    assert asked[-1].path == "/api/definitions"
 
 
 def test_keda_7180_lost_statistics_that_look_like_nothing_are_noticed() -> None:

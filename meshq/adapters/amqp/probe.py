@@ -1,0 +1,307 @@
+"""Tries each RabbitMQ operation that a mesh depends on, for `meshq check`.
+
+The probe has queues and exchanges of its own, `meshq.check-<random>.*`, so it is safe next to a running mesh. Their
+prefix and arguments are those of the mesh's queues, so the same policies and limits apply. The probe deletes them. If
+it is killed, the broker does, except for the stream, which cannot expire and exists only for a moment."""
+
+import asyncio
+import secrets
+import ssl
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import pika
+import pika.exceptions
+
+from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelLost
+from meshq.adapters.amqp.connection import FastConnection
+from meshq.adapters.amqp.reconnecting import GOODBYE_TIMEOUT, connection_parameters, say_goodbye
+from meshq.adapters.amqp.sizes import PRECONDITION_FAILED
+from meshq.adapters.amqp.topology import ACCESS_REFUSED
+from meshq.adapters.amqp.url import AmqpUrl, explain
+from meshq.core import topology
+from meshq.core.findings import Finding, Health, good
+from meshq.ports import QueueStats
+
+ListQueues = Callable[[], Awaitable[list[QueueStats]]]
+
+MAX_BODY_BYTES = 4 * 2**20
+"""The default of MESHQ_MAX_BODY."""
+EXPIRES_MS = 120_000
+POLL_SECONDS = 0.5
+_TOPIC = "check.v1"
+_QUORUM_HINT = (
+    "meshq needs RabbitMQ 3.10 or later with all stable feature flags (rabbitmqctl enable_feature_flag all), "
+    "a majority of its nodes, and no policy or limit that restricts the queues meshq.*"
+)
+
+
+class _Step(NamedTuple):
+    name: str
+    run: Callable[[], Awaitable[object]]
+    hint: str = _QUORUM_HINT
+    severity: Health = Health.BAD
+
+
+async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Mapping[str, ListQueues]) -> list[Finding]:
+    """Return one finding for each operation.
+
+    Args:
+        url: The broker, and a user with all permissions on `meshq.*`.
+        tls: The context for an amqps URL.
+        statistics: Sources of queue statistics by name. Autoscaling uses the first; a failure of another is a warning.
+    """
+    connect = partial(_connect, url, tls)
+    try:
+        probe = _Probe(await connect(), url.user)
+    except ConnectionError as error:
+        return [Finding(Health.BAD, "cannot connect over AMQP", str(error))]
+    try:
+        findings = await probe.run(statistics)
+    finally:
+        # On a new connection, because the broker may have closed or blocked the first.
+        await say_goodbye(probe.connection, GOODBYE_TIMEOUT)
+        probe.connection.cut()
+        remaining = await _delete(connect, probe.declared)
+    if remaining:
+        hint = f"delete {', '.join(remaining)} in the virtual host {url.vhost}"
+        findings.append(Finding(Health.WARNING, "the test queues may not have been deleted", hint))
+    return findings
+
+
+async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
+    """Connect to the first host that accepts. Raises ConnectionError."""
+    errors = []
+    for host, port in url.hosts:
+        try:
+            return await FastConnection.open(connection_parameters(url, host, port, "meshq check", url.password, tls))
+        except (OSError, pika.exceptions.AMQPError) as error:
+            errors.append(explain(error, url, host, port))
+    raise ConnectionError("; ".join(errors))
+
+
+async def _delete(connect: Callable[[], Awaitable[FastConnection]], declared: list[tuple[str, str]]) -> list[str]:
+    """Delete these (kind, name) pairs, the latest first. Returns the names that may remain."""
+    remaining = {name for _, name in declared}
+    with suppress(ConnectionError):
+        connection = await connect()
+        for kind, name in reversed(declared):
+            with suppress(ChannelLost, TimeoutError):
+                channel = await Channel.open(connection)
+                await channel.call(getattr(channel.inner, f"{kind}_delete"), **{kind: name})
+                remaining.discard(name)
+        await say_goodbye(connection, GOODBYE_TIMEOUT)
+    return sorted(remaining)
+
+
+class _Probe:
+    def __init__(self, connection: FastConnection, user: str) -> None:
+        self.connection = connection
+        self.declared: list[tuple[str, str]] = []
+        """("queue" or "exchange", name) of everything that may exist on the broker."""
+        self._user = user
+        self._prefix = f"{topology.PREFIX}check-{secrets.token_hex(4)}"
+        self._exchange, self._work, self._dead = (f"{self._prefix}.{name}" for name in ("in", "work", "dead"))
+        self._blocked = False
+        connection.add_on_connection_blocked_callback(self._on_blocked)
+
+    def _on_blocked(self, *_: object) -> None:
+        self._blocked = True
+        self.connection.cut()
+
+    async def run(self, statistics: Mapping[str, ListQueues]) -> list[Finding]:
+        required = [
+            _Step("declare quorum queues, exchanges and bindings", self._declare),
+            _Step("publish with confirms and consume", self._round_trip),
+        ]
+        independent = [
+            _Step("detect unroutable messages", self._unroutable),
+            _Step("dead-letter expired messages (delays and retries)", self._expire),
+            _Step("dead-letter messages at the delivery limit", self._exceed_delivery_limit),
+            _Step(
+                "use an exclusive reply queue",
+                self._reply,
+                "allow exclusive classic queues in the virtual host, and check its queue limit",
+            ),
+            _Step(
+                f"publish a message of {MAX_BODY_BYTES // 2**20} MiB",
+                partial(self._publish, "routed.dead", bytes(MAX_BODY_BYTES)),
+                f"set max_message_size = {4 * MAX_BODY_BYTES} in rabbitmq.conf, or lower MESHQ_MAX_BODY",
+                Health.WARNING,
+            ),
+            *(
+                _Step(
+                    f"read queue statistics from {source}",
+                    partial(_wait_for_statistics, list_queues),
+                    "" if index else "Autoscaling cannot work without them",
+                    Health.WARNING if index else Health.BAD,
+                )
+                for index, (source, list_queues) in enumerate(statistics.items())
+            ),
+            _Step(
+                "write and replay a stream",
+                self._replay,
+                "`replay` subscriptions and event logs need streams: rabbitmqctl enable_feature_flag stream_queue",
+                Health.WARNING,
+            ),
+        ]
+        findings = []
+        for step in (*required, *independent):
+            findings.append(await self._try(step))
+            if not self.connection.is_open or (step in required and findings[-1].health is not Health.GOOD):
+                break
+        return findings
+
+    async def _try(self, step: _Step) -> Finding:
+        try:
+            await step.run()
+        except (ChannelLost, OSError) as error:
+            reason, hint = str(error) or f"no result within {OPERATION_TIMEOUT:g} s", step.hint
+            if self._blocked:
+                reason, hint = "the broker blocks publishers", "free memory or disk: rabbitmq-diagnostics alarms"
+            elif isinstance(error, ChannelLost) and error.code == ACCESS_REFUSED:
+                hint = f"give the user {self._user!r} all three permissions on ^meshq\\. (rabbitmqctl set_permissions)"
+            severity = step.severity if self.connection.is_open else Health.BAD  # the later steps are not tried
+            return Finding(severity, f"cannot {step.name}", f"{reason}. {hint}".strip())
+        return good(f"can {step.name}")
+
+    async def _declare(self) -> None:
+        """in -> routes (internal) -> work or dead; what `routes` cannot route goes through `lost` to dead."""
+        like = {queue.name: queue for queue in topology.service(_TOPIC, ordered=True).queues}
+        # A leader on another node can crash a process of RabbitMQ 3.10 that all dead-lettering queues need.
+        common = {"x-expires": EXPIRES_MS, "x-queue-leader-locator": "client-local"}
+        work = {
+            "x-dead-letter-exchange": self._exchange,
+            "x-dead-letter-routing-key": "routed.dead",
+            "x-delivery-limit": 1,
+            "x-message-ttl": EXPIRES_MS,
+        }
+        await self._declare_queue(self._dead, like[topology.key_queue(_TOPIC, 0)], common)
+        await self._declare_queue(self._work, like[topology.work_queue(_TOPIC)], common | work)
+        routes, lost = f"{self._prefix}.routes", f"{self._prefix}.lost"
+        await self._declare_exchange(lost, exchange_type="fanout", internal=True)
+        await self._call("queue_bind", queue=self._dead, exchange=lost, routing_key="")
+        await self._declare_exchange(
+            routes, exchange_type="topic", internal=True, arguments={"alternate-exchange": lost}
+        )
+        await self._call("queue_bind", queue=self._dead, exchange=routes, routing_key="*.dead")
+        await self._call("queue_bind", queue=self._work, exchange=routes, routing_key="*.work")
+        await self._declare_exchange(self._exchange, exchange_type="topic")
+        await self._call("exchange_bind", destination=routes, source=self._exchange, routing_key="routed.#")
+
+    async def _round_trip(self) -> None:
+        await self._publish("routed.work", b"work")
+        await self._receive(self._work, b"work")
+
+    async def _unroutable(self) -> None:
+        await self._publish("routed.lost", b"lost")
+        await self._receive(self._dead, b"lost")
+        if await self._publish("nowhere", b"", mandatory=True):
+            raise OSError("the broker did not return a mandatory message; a policy may set an alternate-exchange")
+
+    async def _expire(self) -> None:
+        await self._publish("routed.work", b"expired", expiration="1")
+        await self._receive(self._dead, b"expired")
+
+    async def _exceed_delivery_limit(self) -> None:
+        await self._publish("routed.work", b"poison")
+        for _ in range(2):
+            await self._receive(self._work, b"poison", ack=False)
+        await self._receive(self._dead, b"poison")
+
+    async def _reply(self) -> None:
+        await self._use_queue("reply", topology.replies("check", "check", "0").queues[0], exclusive=True)
+
+    async def _replay(self) -> None:
+        await self._use_queue("stream", topology.log(_TOPIC).queues[0], arguments={"x-stream-offset": "first"})
+
+    async def _use_queue(self, key: str, like: topology.Queue, **consume_options: Any) -> None:
+        name = f"{self._prefix}.{key}"
+        await self._declare_queue(name, like, {})
+        await self._call("queue_bind", queue=name, exchange=self._exchange, routing_key=key)
+        await self._publish(key, key.encode())
+        await self._receive(name, key.encode(), **consume_options)
+
+    async def _declare_queue(self, name: str, like: topology.Queue, overrides: Mapping[str, object]) -> None:
+        arguments = {**dict(like.arguments), **overrides}
+        options = {"durable": like.durable, "exclusive": like.exclusive, "arguments": arguments}
+        if like.exclusive:  # it ends with the connection, and no other may delete it
+            await self._call("queue_declare", queue=name, **options)
+        else:
+            await self._create("queue", name, **options)
+
+    async def _declare_exchange(self, name: str, **options: Any) -> None:
+        await self._create("exchange", name, durable=True, auto_delete=True, **options)
+
+    async def _create(self, kind: str, name: str, **options: Any) -> None:
+        self.declared.append((kind, name))  # first, because a declaration that times out may still succeed
+        try:
+            await self._call(f"{kind}_declare", **{kind: name}, **options)
+        except ChannelLost as lost:
+            if lost.code in (ACCESS_REFUSED, PRECONDITION_FAILED):
+                self.declared.pop()
+            raise
+
+    async def _call(self, operation: str, **arguments: Any) -> None:
+        channel = await Channel.open(self.connection)
+        await channel.call(getattr(channel.inner, operation), **arguments)
+        await _close(channel)
+
+    async def _publish(self, key: str, body: bytes, *, mandatory: bool = False, expiration: str | None = None) -> bool:
+        """Publish and wait for the confirm. Returns False if the broker returned the message."""
+        channel = await Channel.open(self.connection)
+        returned: list[object] = []
+        channel.inner.add_on_return_callback(lambda *message: returned.append(message))
+
+        def publish(callback: Callable[[Any], None]) -> None:
+            channel.inner.confirm_delivery(ack_nack_callback=callback, callback=send)
+
+        def send(_: object) -> None:
+            properties = pika.BasicProperties(delivery_mode=2, user_id=self._user, expiration=expiration)
+            channel.inner.basic_publish(self._exchange, key, body, properties, mandatory)
+
+        confirm = await channel.call(publish)
+        await _close(channel)
+        if isinstance(confirm.method, pika.spec.Basic.Nack):
+            raise OSError("the broker rejected the message")
+        return not returned
+
+    async def _receive(self, queue: str, body: bytes, *, ack: bool = True, **options: Any) -> None:
+        """Wait for this message. Without `ack` it is requeued, as when a sidecar crashes."""
+        channel = await Channel.open(self.connection)
+
+        def consume(callback: Callable[[Any], None]) -> None:
+            def on_message(_: object, method: Any, properties: object, received: bytes) -> None:
+                if ack or received != body:  # a duplicate, or left by an earlier step
+                    channel.inner.basic_ack(method.delivery_tag)
+                if received == body:
+                    callback(None)
+
+            channel.inner.basic_consume(queue, on_message, **options)
+
+        try:
+            await channel.call(channel.inner.basic_qos, prefetch_count=1)
+            await channel.call(consume)
+        finally:
+            await _close(channel)
+
+
+async def _close(channel: Channel) -> None:
+    """Close the channel and wait for that, so that the probe never needs more than one."""
+    channel.close()
+    await asyncio.wait([channel.lost], timeout=GOODBYE_TIMEOUT)
+
+
+async def _wait_for_statistics(list_queues: ListQueues) -> None:
+    """Wait until any queue has a depth. In an empty virtual host that takes one collect_statistics_interval."""
+    try:
+        async with asyncio.timeout(OPERATION_TIMEOUT):
+            while all(queue.ready is None for queue in await list_queues()):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
+    except TimeoutError:
+        raise OSError(
+            f"no queue reported its depth within {OPERATION_TIMEOUT:g} s: set collect_statistics_interval = 5000 in "
+            "rabbitmq.conf"
+        ) from None

@@ -1,0 +1,129 @@
+"""Tries each Redis operation that a mesh depends on, for `meshq check`.
+
+The probe uses keys with a random name under the mesh's prefixes, so the same ACL rules apply and a running mesh is not
+affected. Each key is deleted in the round trip that writes it. If meshq's function library is not loaded yet, the probe
+loads a copy under another name and deletes it again: a sidecar may start to use the real one at any time."""
+
+import asyncio
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+import msgpack
+from redis.exceptions import NoPermissionError, RedisError, ResponseError
+
+from meshq.adapters.redis.connecting import RedisCommand, RedisConnection, Tls, connect
+from meshq.adapters.redis.scripts import function, library, library_name
+from meshq.adapters.redis.url import FAILURES, RedisUrl, explain, is_generic_error
+from meshq.core.findings import Finding, Health, good, some
+
+TIMEOUT_SECONDS = 10.0
+KEY = "<key>"
+COMMANDS = (
+    "PING",
+    "TIME",
+    "SET <key> 1 PX 60000; GET <key>; EXISTS <key>; PEXPIRE <key> 60000",
+    "HSET <key> a 1; HSETNX <key> b 1; HINCRBY <key> a 1; HDEL <key> a",
+    "HGET <key> a; HMGET <key> a; HGETALL <key>; HKEYS <key>; HLEN <key>; HEXISTS <key> a",
+    "SADD <key> a; SISMEMBER <key> a; SRANDMEMBER <key> 1; SREM <key> a",
+    "ZADD <key> 1 a; ZSCORE <key> a; ZCARD <key>; ZREM <key> a",
+    "ZRANGE <key> 0 1; ZRANGEBYSCORE <key> 0 1; ZRANGEBYLEX <key> - +",
+    "XADD <key> MAXLEN ~ 1 * a 1; XRANGE <key> - +; XREVRANGE <key> + -; XREAD BLOCK 1 STREAMS <key> 0",
+)
+"""The commands of core.rights.COMMANDS. The key is deleted after each line."""
+_SERVER_HINT = "meshq needs Redis 7 or later, or Valkey, with these commands enabled (see rename-command in redis.conf)"
+
+
+async def probe_redis(url: RedisUrl, tls: Tls | None, mesh: str) -> list[Finding]:
+    """Return one finding for each group of operations.
+
+    Raises:
+        OSError: Redis is unavailable, is a replica, or rejects the login.
+    """
+    link = connect(url, TIMEOUT_SECONDS, tls, single=True)
+    probe = _Probe(link, url, mesh)
+    try:
+        findings = [await probe.commands()]
+        return findings if findings[0].health is not Health.GOOD else findings + await probe.functions()
+    except FAILURES as error:
+        raise OSError(explain(error, url, TIMEOUT_SECONDS)) from error
+    finally:
+        await link.close()
+
+
+class _Probe:
+    def __init__(self, link: RedisConnection, url: RedisUrl, mesh: str) -> None:
+        self._link = link
+        self._url = url
+        self._name = f"check_{secrets.token_hex(4)}"
+        self._keys = (
+            f"mq:{{{mesh}}}:{self._name}",
+            f"mq:{{{mesh}:{self._name}}}:key",
+            f"meshq:{mesh}:offset:{{{self._name}}}",
+        )
+        """One key for each prefix: the mesh's records, a service's records, and the store."""
+
+    async def commands(self) -> Finding:
+        # Nothing is written before it is certain that it can be deleted.
+        errors = await self._errors([RedisCommand(key, ("DEL", key)) for key in self._keys])
+        lines = [line.split() for group in COMMANDS for line in f"{group}; DEL {KEY}".split(";")]
+        errors = errors or await self._errors(
+            [RedisCommand(key, [key if word == KEY else word for word in line]) for key in self._keys for line in lines]
+        )
+        return self._finding("run every command on the mesh's keys", errors)
+
+    async def functions(self) -> list[Finding]:
+        errors = await self._call_functions(library_name())
+        # Both commands fail with ERR if the user may run them: the library is empty, and the name is unknown.
+        load, delete = await self._ask([self._command("LOAD", ""), self._command("DELETE", self._name)])
+        denied = []
+        if isinstance(load, NoPermissionError):
+            denied.append(self._finding("load meshq's functions", {"FUNCTION LOAD": load}))
+        if not any(map(is_generic_error, errors.values())):  # they are loaded (see lua/errors.lua), until an upgrade
+            warnings = [finding._replace(health=Health.WARNING) for finding in denied]
+            return [self._finding("run meshq's functions", errors), *warnings]
+        if denied:
+            return denied
+        if isinstance(delete, NoPermissionError):
+            hint = "they are not loaded yet, and this user could not delete a test copy: check as an administrator"
+            return [Finding(Health.WARNING, "meshq's functions were not tested", hint)]
+        try:
+            errors = await self._errors([self._command("LOAD", library().replace(library_name(), self._name))])
+            return [self._finding("load and run meshq's functions", errors or await self._call_functions(self._name))]
+        finally:
+            await self._ask([self._command("DELETE", self._name)])
+
+    def _command(self, subcommand: str, argument: str) -> RedisCommand:
+        """A FUNCTION command for the server that runs `_call_functions`."""
+        return RedisCommand(self._keys[-1], ("FUNCTION", subcommand, argument))
+
+    async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
+        key = self._keys[-1]
+        put, get = (function(f"store/{name}").replace(library_name(), prefix) for name in ("put", "get"))
+        return await self._errors(
+            [
+                RedisCommand(key, ("FCALL", put, 1, key, msgpack.packb(["1", 60_000]))),
+                RedisCommand(key, ("FCALL_RO", get, 1, key, msgpack.packb([]))),
+                RedisCommand(key, ("DEL", key)),
+            ]
+        )
+
+    async def _errors(self, commands: Sequence[RedisCommand]) -> dict[str, RedisError]:
+        """Run the commands in one round trip. Returns the errors by command name."""
+        replies = zip(commands, await self._ask(commands), strict=True)
+        return {command.words[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
+
+    async def _ask(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            return await self._link.ask(commands)
+
+    def _finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:
+        if not errors:
+            return good(f"can {operation}")
+        first = next(iter(errors.values()))
+        hint = explain(first, self._url, TIMEOUT_SECONDS)
+        if is_generic_error(first):
+            hint = f"{hint.rstrip()}; {_SERVER_HINT}"
+        elif isinstance(first, NoPermissionError):
+            hint += "; `meshq check` needs those of an administrator or of meshq-control"
+        return Finding(Health.BAD, f"cannot {operation}: {some(errors, 10)} failed", hint)
