@@ -151,6 +151,14 @@ class _RenewedConnection(Connection):
     def _connection_arguments(self) -> Mapping[str, Any]:
         return {**super()._connection_arguments(), "ssl": self._tls and self._tls()}
 
+    async def send_packed_command(self, command: bytes | str | Iterable[bytes], check_health: bool = True) -> None:
+        try:
+            await super().send_packed_command(command, check_health)
+        except (
+            RuntimeError
+        ) as error:  # uvloop raises this, not an OSError, if the server has just closed the connection
+            raise ConnectionError("the connection is closed") from error
+
 
 class TooLarge(RedisError):
     """An answer is larger than anything meshq writes, so another program wrote the data. The connection closes, because

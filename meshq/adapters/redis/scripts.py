@@ -19,6 +19,7 @@ from functools import cache
 from importlib.resources import files
 from typing import Any, NamedTuple
 
+import msgpack
 from redis.exceptions import NoPermissionError, RedisError
 
 from meshq.adapters.redis.connecting import RedisCommand, RedisConnection, TooLarge
@@ -101,22 +102,27 @@ async def evaluate(link: RedisConnection, calls: Sequence[FunctionCall]) -> list
     of `RedisConnection.ask`."""
     commands = [_command(call) for call in calls]
     answers = await link.ask(commands)
-    missing = [n for n, answer in enumerate(answers) if is_generic_error(answer)]  # see lua/errors.lua
-    if missing and await _may_load(link, commands[missing[0]].key):
+    not_run = [n for n, answer in enumerate(answers) if is_generic_error(answer)]  # see lua/errors.lua
+    if not not_run:
+        return answers
+    is_missing, may_load = await _probe_library(link, {commands[n].key for n in not_run})
+    if is_missing and may_load:
         await link.tell_all(("FUNCTION", "LOAD", library()))
-        again = await link.ask([commands[n] for n in missing])
-        for n, answer in zip(missing, again, strict=True):
-            answers[n] = answer
-    for n in missing:
-        if is_generic_error(answers[n]):
-            answers[n] = FunctionMissingError(str(answers[n]))
+    # Also if this process did not load the library: another one may just have.
+    for n, answer in zip(not_run, await link.ask([commands[n] for n in not_run]), strict=True):
+        answers[n] = FunctionMissingError(str(answer)) if is_missing and is_generic_error(answer) else answer
     return answers
 
 
-async def _may_load(link: RedisConnection, key: str) -> bool:
-    """Probe the right with an empty library: the real one is large, and thousands of sidecars may find it missing."""
-    (answer,) = await link.ask([RedisCommand(key, ("FUNCTION", "LOAD", ""))])
-    return not isinstance(answer, NoPermissionError)
+async def _probe_library(link: RedisConnection, keys: set[str]) -> tuple[bool, bool]:
+    """Whether a server of these keys lacks the library, and whether the user may load it.
+
+    The permission is probed with an empty library: the real one is large, and thousands of sidecars may find it missing.
+    """
+    no_op = ("FCALL_RO", function("store/get"), 0, msgpack.packb([]))
+    load = RedisCommand(next(iter(keys)), ("FUNCTION", "LOAD", ""))
+    *calls, loaded = await link.ask([*(RedisCommand(key, no_op) for key in keys), load])
+    return any(isinstance(reply, RedisError) for reply in calls), not isinstance(loaded, NoPermissionError)
 
 
 def _command(call: FunctionCall) -> RedisCommand:
