@@ -26,7 +26,7 @@ from tests.support.servers.rabbitmq import Cluster
 EVENT = "bench.happened"
 TOPIC = topic(mesh.SERVICE, 1)
 WORK = topology.work_queue(TOPIC)
-SUBSCRIBED = topology.subscription_queue(TOPIC, "bench")
+SUBSCRIBED = topology.subscription_queue(mesh.SERVICE, "bench", topic(EVENT, 1))
 RESULTS = topology.results_queue(mesh.CALLER)
 OTHERS = "bench"
 """A queue that the mesh has not made."""
@@ -49,7 +49,7 @@ FLOOR = "benchmarks.floor_durable"
 def declare(cluster: Cluster, vhost: str) -> None:
     """Every queue, with three members each."""
     declared = topology.shared() + topology.service(TOPIC) + topology.results(mesh.CALLER)
-    declared += topology.subscription(TOPIC, "bench", topic(EVENT, 1))
+    declared += topology.subscription(SUBSCRIBED, topology.event_bindings(SUBSCRIBED, topic(EVENT, 1)))
     declared += topology.Topology(queues=(topology.Queue(OTHERS, (("x-queue-type", "quorum"),)),))
     cluster.management.import_definitions(vhost, objects(declared, vhost))
     wait_until(partial(_whole, cluster, vhost), "queues with all members, led by the first node")

@@ -220,6 +220,9 @@ class Broker(Protocol):
         """Remove bindings and queues from the desired topology and from the broker. A queue with messages or a
         consumer stays."""
 
+    def forget(self, declared: Topology) -> None:
+        """Remove a declaration from the desired topology, but leave it on the broker, where other clients use it."""
+
     async def delete(self, queue: str) -> int | None:
         """Delete a queue with its messages, and return their number. None: the queue has a consumer or does not
         exist. Raises BrokerAway, also if a right is missing."""
@@ -422,7 +425,7 @@ class Fenced(Exception):
 class Announced(Enum):
     """The kinds of announcements that the registry passes on to any number of followers."""
 
-    WAKES = "wakes"  # topics that get messages but have no instance to take them
+    WAKES = "wakes"  # topics and subscription queues that get messages but have no instance to take them
     ANSWERS = "answers"  # the decisions of one replica of `meshq signals`, for the other replicas
     PERMITS = "permits"  # operators' permits for all sidecars (core/tap.py)
 
@@ -504,13 +507,13 @@ class Registry(Protocol):
 
     async def subscriptions(self, service: str, held: Sequence[Known] = ()) -> Sequence[Known]:
         """All subscriptions that instances of `service` reported and nobody removed. `held` reports the current
-        subscriptions of one instance."""
+        subscriptions of one instance. A new one is a visible change: snapshots hold its declaration."""
 
     async def subscriptions_of(self, services: Sequence[str]) -> Sequence[Sequence[Known]]:
         """`subscriptions` of several services in one request, in the order given."""
 
     async def unsubscribed(self, service: str, known: Known) -> bool:
-        """Remove a subscription. False: there is none. No visible change."""
+        """Remove one major version's record of a subscription, which is a visible change. False: there is none."""
 
     async def retire(self, service: str, major: int) -> bool:
         """Forget the major version if all its instances are down; with its last major the service is forgotten. False:

@@ -58,6 +58,7 @@ EVENTS = {
         "Copies of calls that arrived and could not be handled",
     ),
     "event_unrouted": ("events_unrouted", "Events that nobody subscribes to"),
+    "event_forwarded": ("events_forwarded", "Events forwarded to the major version that the route policy selected"),
     "event_filtered": ("events_filtered", "Events that a subscription's filter did not take"),
     "result_unroutable": ("results_unroutable", "Results dropped because their caller has no queue for them any more"),
     "broker_lost": ("broker_reconnects", "Times that publishing to the broker broke off"),

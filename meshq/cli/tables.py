@@ -101,15 +101,23 @@ def reasons(body: dict[str, Any]) -> Table:
 def subscriptions(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "EVENT": "event",
-        "TOPIC": "topic",
+        "SERVICE": "service",
         "NAME": "name",
         "MODE": "mode",
+        "VERSIONS": _event_shares,
         "PATH": lambda row: clean(row["path"] or UNKNOWN),
         ">READY": "ready",
         ">CONSUMERS": lambda row: Cell(shown(row["consumers"]), "" if row["consumers"] else "red"),
         "NOTE": _unheard,
     }
     return table(body, "no subscriptions: no service gets events", columns)
+
+
+def _event_shares(row: dict[str, Any]) -> str:
+    """`v1 90%, v2 10%`, without percentages if every version gets all events."""
+    is_split = any(each["share"] < 1 for each in row["versions"])
+    shares = (f"v{each['major']} {each['share']:.0%}" if is_split else f"v{each['major']}" for each in row["versions"])
+    return ", ".join(shares) or UNKNOWN
 
 
 def _unheard(row: dict[str, Any]) -> Cell:

@@ -22,7 +22,7 @@ from meshq.core.errors import Code, refuse
 from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed
 from meshq.core.instances import Snapshot
 from meshq.core.names import parse_topic
-from meshq.core.topology import QueueName, read_name, results_service
+from meshq.core.topology import QueueName, parse_subscription_queue, read_name, results_service
 from meshq.core.units import counted
 from meshq.ports import QueueStats
 
@@ -30,6 +30,9 @@ from meshq.ports import QueueStats
 def is_gone(queue: str, name: QueueName, picture: Snapshot) -> bool:
     if (owner := results_service(queue)) is not None:
         return owner not in picture.services
+    if (parsed := parse_subscription_queue(queue)) is not None:
+        record = picture.services.get(parsed.service)
+        return record is None or (parsed.major is not None and parsed.major not in record.majors)
     if name.topic is None or name.kind not in OWN:
         return False
     service, major = parse_topic(name.topic)

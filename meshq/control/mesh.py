@@ -18,11 +18,12 @@ from meshq.control.errors import InTheWay, Unreachable, not_ready
 from meshq.control.pictures import CurrentPicture, SharedQuestion, asking
 from meshq.control.retiring import Retiring
 from meshq.control.sidecars import AskHost
-from meshq.control.subscriptions import SubscriptionList
+from meshq.control.subscriptions import SubscriptionList, subscription_queues
 from meshq.control.tap import Taps
 from meshq.core import names, topology
 from meshq.core.call import read_call
 from meshq.core.http import HttpRequest, HttpResponse, carry, header
+from meshq.core.instances import EMPTY
 from meshq.core.journal import Journal
 from meshq.core.message import Request, decode
 from meshq.core.names import EventAddress
@@ -91,7 +92,7 @@ class ControlledMesh:
             # The control API has no store, so its callers learn whether a call was accepted, but not its answer.
             self._sender = sender
             self._caller = Caller(sender, handover, self._tasks, wake=wake)
-            self._publishing = Publishing(sender, handover)
+            self._publishing = Publishing(sender, handover, wake)
 
             def replay(publication: Publication, told: Told) -> None:
                 if publication.plain is None:  # a returned native message leaves the mesh, and is no record
@@ -136,6 +137,7 @@ class ControlledMesh:
     async def queues(self, everything: bool) -> list[dict[str, Any]]:
         """The rows of meshq.control.queues.rows. Raises Unreachable."""
         broker = self._open_broker()
+        picture = EMPTY
         wanted: list[str] = []
         retrying: Mapping[str, queues.Retrying] = {}
         listed = await self._listed()
@@ -143,13 +145,13 @@ class ControlledMesh:
             picture = await self.pictures.now()
             wanted = queues.expected(picture)
             if self._listing_fault:
-                wanted += await self.subscriptions.queues(picture.services)
+                wanted += subscription_queues(picture)
             retrying = queues.retrying(await self.reports(REPORTS_KEPT))
         except Unreachable as fault:
             logger.warning("%s; only the queues that the broker lists are shown", fault)
         there = {figures.queue for figures in listed}
         asked = await broker.stats([queue for queue in wanted if queue not in there])
-        return queues.rows([*listed, *asked], everything, retrying)
+        return queues.rows([*listed, *asked], everything, retrying, picture)
 
     @property
     def unlisted(self) -> str:

@@ -2,6 +2,7 @@
 queue, and how its messages are shared between the old consumers and the sidecars."""
 
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -9,7 +10,7 @@ from meshq.core.definitions import as_object
 from meshq.core.findings import Finding, Health, good
 from meshq.core.subscription_parsing import name_of
 from meshq.core.subscriptions import Existing, Mode
-from meshq.core.topology import CONSUMER, dead_queue, subscription_of, subscription_queue
+from meshq.core.topology import CONSUMER, parse_subscription_queue, subscription_of
 
 Queue = Mapping[str, Any]
 """The response of `GET /api/queues/<vhost>/<name>`."""
@@ -101,9 +102,19 @@ def shares(
     both = (by_sidecars or 0.0) + (by_old or 0.0)
     there = {each["name"]: _rate(each, "publish") for each in listed}
     name = name_of(Existing(queue["name"]))
-    topics = {of[0] for of in map(subscription_of, there) if of is not None and of[1] == name}
-    moved_to = [queue for topic in topics for queue in (subscription_queue(topic, name), dead_queue(topic))]
-    moved = sum(there.get(each, 0.0) for each in moved_to)
+    own = {each: of[0] for each in there if (of := subscription_of(each)) is not None and of[1] == name}
+    topics = {
+        version["topic"]
+        for service in own.values()
+        for version in services.get(service, {}).get("versions", ())
+        if version["topic"]
+    }
+    # A version queue gets messages that were forwarded, not failed.
+    retries = [each for each in own if (parsed := parse_subscription_queue(each)) and parsed.major is None]
+    dead = [
+        each for each in there if any(re.fullmatch(rf"meshq\.{service}\.v\d+\.dead", each) for service in own.values())
+    ]
+    moved = sum(there[each] for each in (*retries, *dead))
     versions = [version for service in services.values() for version in service["versions"]]
     reported = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
     return [

@@ -186,9 +186,10 @@ _SCHEMAS: dict[str, Schema] = {
         optional={"failures": _list(TEXT)},
     ),
     "Subscription": _object(
-        _all(TEXT, "service", "topic", "name"),
-        _all(_or_null(TEXT), "event", "mode", "path"),
+        _all(TEXT, "service", "name"),
+        _all(_or_null(TEXT), "topic", "event", "mode", "path"),
         _all(_or_null(COUNT), "ready", "consumers"),
+        versions=_list(_object(major=COUNT, share=NUMBER)),
         state={"type": "string", "enum": ["active", "waiting", "abandoned"]},
     ),
     "Scale": _object(_SCALE),

@@ -6,7 +6,8 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshq.core import names, topology
-from meshq.core.instances import Snapshot
+from meshq.core.event_routing import consumers_of, primary
+from meshq.core.instances import EMPTY, Snapshot
 from meshq.core.reports import Reported, Work
 from meshq.core.topology import QueueName, read_name
 from meshq.core.units import rounded
@@ -48,11 +49,15 @@ def retrying(reports: Iterable[Reported]) -> Mapping[str, Retrying]:
 
 
 def rows(
-    stats: Iterable[QueueStats], everything: bool, retrying: Mapping[str, Retrying] = MappingProxyType({})
+    stats: Iterable[QueueStats],
+    everything: bool,
+    retrying: Mapping[str, Retrying] = MappingProxyType({}),
+    picture: Snapshot = EMPTY,
 ) -> list[dict[str, Any]]:
     """The JSON of `meshq queues`, sorted by topic and queue. Delayed messages get one row for each topic to which they
-    return, with `failures` if known, and one row for the rest."""
-    known = [(name, figures) for figures in stats if (name := read_name(figures.queue)) is not None]
+    return, with `failures` if known, and one row for the rest. A subscription's queue is listed under the topic that
+    consumes most of its events."""
+    known = [(name, figures) for figures in stats if (name := _name(figures.queue, picture)) is not None]
     known += _delayed(known, {topic: each.messages for topic, each in retrying.items()})
     dead = {name.topic: _there(figures) for name, figures in known if name.kind == "dead"}
     shown = [(name, figures) for name, figures in known if everything or not _is_quiet(name, figures)]
@@ -62,6 +67,13 @@ def rows(
         if row["kind"] == "delay" and (failures := retrying.get(row["topic"], Retrying()).failures):
             row["failures"] = sorted(failures)[:MOST_FAILURES]
     return found
+
+
+def _name(queue: str, picture: Snapshot) -> QueueName | None:
+    parsed = topology.parse_subscription_queue(queue)
+    if parsed is not None and (weights := consumers_of(queue, picture)):
+        return QueueName(names.topic(parsed.service, primary(weights)), "event")
+    return read_name(queue)
 
 
 def _delayed(
@@ -82,6 +94,8 @@ def _there(figures: QueueStats) -> int | None:
 def _is_quiet(name: QueueName, figures: QueueStats) -> bool:
     if figures.queue == topology.DELAY:
         return False
+    if (parsed := topology.parse_subscription_queue(figures.queue)) is not None:
+        return parsed.major is not None and _there(figures) == 0
     return name.kind in HIDDEN or (name.kind == "lost" and not _there(figures))
 
 

@@ -19,7 +19,7 @@ from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_no
 from meshq.core.instances import ServiceRecord, Snapshot, State
 from meshq.core.policy import Policy
 from meshq.core.self_requests import read_duration_ms
-from meshq.core.topology import Queue, Topology, read_name, subscription_of
+from meshq.core.topology import Queue, Topology, parse_subscription_queue, read_name, subscription_of
 from meshq.core.units import counted
 from meshq.core.views import timestamp
 from meshq.ports import Broker, Clock, QueueStats
@@ -41,6 +41,40 @@ class Obstacle(NamedTuple):
 def queues_of(topic: str, listed: Sequence[QueueStats]) -> list[QueueStats]:
     own = [each for each in listed if (name := read_name(each.queue)) and name.topic == topic and name.kind in OWN]
     return sorted(own, key=lambda each: each.queue)
+
+
+def subscription_queues_of(major: int, service: ServiceRecord, listed: Sequence[QueueStats]) -> list[QueueStats]:
+    """The queues of the subscriptions that no other major version of the service declares, or could still consume."""
+    is_last = service.majors.keys() <= {major}
+    own, others = set[str](), set[str]()
+    for each in service.subscriptions:
+        is_other = each.major != major and each.major in service.majors
+        (others if is_other else own).update(each.queues(service.name))
+    named = ((each, parse_subscription_queue(each.queue)) for each in sorted(listed, key=lambda each: each.queue))
+    return [
+        each
+        for each, parsed in named
+        if parsed is not None
+        and parsed.service == service.name
+        and (is_last or (each.queue if parsed.major is None else parsed.base) in own - others)
+    ]
+
+
+def forwarding_queues_of(major: int, service: ServiceRecord, listed: Sequence[QueueStats]) -> list[QueueStats]:
+    """The version queues that nobody consumes once `major` is retired: its own, or all if one version remains."""
+    named = ((each, parse_subscription_queue(each.queue)) for each in listed)
+    majors = {major, *service.majors} if len(service.majors.keys() - {major}) <= 1 else {major}
+    return [each for each, parsed in named if parsed and parsed.service == service.name and parsed.major in majors]
+
+
+def of_forwarded(listed: Sequence[QueueStats], exact: Sequence[QueueStats]) -> Iterator[Obstacle]:
+    """The consumers of a version queue are no obstacle: they remove the queue when its version is gone."""
+    ready = {each.queue: each.ready for each in exact}
+    for each in listed:
+        if (waiting := ready.get(each.queue, 0)) is None:
+            yield Obstacle("messages", each.queue, f"the number of messages in {each.queue} is unknown just now")
+        elif waiting := waiting + (each.in_flight or 0):
+            yield Obstacle("messages", each.queue, f"{counted(waiting, 'event')} in {each.queue}")
 
 
 def of_instances(major: int, service: ServiceRecord | None) -> Iterator[Obstacle]:
@@ -159,16 +193,21 @@ class Retiring:
         figures = queues_of(version.topic, listed)
         if not figures and (service is None or version.major not in service.majors):
             raise _unknown(version, service)
-        exact = await self._connected().stats([each.queue for each in figures])
+        record = service or ServiceRecord(version.service, {})
+        figures += subscription_queues_of(version.major, record, listed)
+        forwarding = [each for each in forwarding_queues_of(version.major, record, listed) if each not in figures]
+        exact = await self._connected().stats([each.queue for each in figures + forwarding])
         callers = await self.pictures.registry.callers(version.service)
         since = _now_ms(picture, self.clock) - quiet_ms
         reasons = [
             *of_instances(version.major, service),
             *of_callers(version.major, callers, since),
             *of_queues(figures, exact),
+            *of_forwarded(forwarding, exact),
             *of_policy(version.major, picture.policies.get(version.service)),
         ]
         queues = [each.queue for each in figures] + _results_queue(version, service, listed)
+        queues += [each.queue for each in forwarding if each.queue.endswith(f".v{version.major}")]
         return Retirement(version, False, reasons, queues, waiting_in_delay(listed))
 
     async def retire(self, version: ServiceMajor, quiet_ms: int = QUIET_MS, *, force: bool = False) -> Retirement:
@@ -197,7 +236,7 @@ class Retiring:
     async def delete(self, queues: list[str]) -> dict[str, str]:
         """Deletes the queues that are empty and unused. Returns LEFT or UNKNOWN for each queue that stays."""
         await self._connected().withdraw(Topology(queues=tuple(Queue(name, ()) for name in queues)))
-        own = [name for name in queues if not name.endswith(".results")]
+        own = [name for name in queues if not _may_stay(name)]
         for _ in range(LOOKS - 1):
             if UNKNOWN not in (left := await self._left(own)).values():
                 return left
@@ -217,6 +256,12 @@ class Retiring:
         if not broker.state.consuming:
             raise not_ready(broker.state)
         return broker
+
+
+def _may_stay(queue: str) -> bool:
+    """Whether instances of other versions may still consume the queue."""
+    parsed = parse_subscription_queue(queue)
+    return queue.endswith(".results") if parsed is None else parsed.major is not None
 
 
 def _now_ms(picture: Snapshot, clock: Clock) -> int:

@@ -4,19 +4,19 @@ The registry remembers the subscriptions of all services, and the broker has the
 uses any more still collects events.
 """
 
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from meshq.control.errors import InTheWay, NotThere
 from meshq.control.pictures import CurrentPicture, asking
 from meshq.core import names
+from meshq.core.event_routing import consumers_of
 from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
 from meshq.core.instances import Snapshot, State
 from meshq.core.known_subscriptions import Known
-from meshq.core.subscriptions import Mode, queues
-from meshq.core.topology import is_broadcast, subscription_of
+from meshq.core.topology import PARTITIONS, is_broadcast, parse_subscription_queue, partition_queue, subscription_of
 from meshq.ports import Broker, QueueStats
 
 ACTIVE, WAITING, ABANDONED = "active", "waiting", "abandoned"
@@ -25,12 +25,16 @@ service runs, but no instance has the subscription."""
 
 
 class SubscriptionState(NamedTuple):
-    """One subscription of one topic. `known` is None if the registry does not know it, because an older version of
-    meshq made it."""
+    """One subscription of a service.
 
-    topic: str
+    `records` has one entry for each major version that declares it. It is empty if the registry has lost them.
+    `shares` has the fraction of the events that each major version gets.
+    """
+
+    service: str
     name: str
-    known: Known | None
+    records: Sequence[Known]
+    shares: Mapping[int, float]
     queues: Sequence[QueueStats]
     state: str
 
@@ -46,7 +50,7 @@ class SubscriptionState(NamedTuple):
     @property
     def is_used(self) -> bool:
         """Whether an instance consumes the subscription, or still reports it."""
-        return self.state == ACTIVE or (self.state == WAITING and self.known is not None and not self.known.unwanted)
+        return self.state == ACTIVE or (self.state == WAITING and not all(each.unwanted for each in self.records))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +64,7 @@ class SubscriptionList:
     async def rows(self, service: str | None) -> list[dict[str, Any]]:
         """The JSON of `meshq subscriptions`, sorted by event. A `service` of None means all services."""
         found = [_row(each) for each in await self._find(service)]
-        return sorted(found, key=lambda row: (row["event"] is None, row["event"] or "", row["topic"], row["name"]))
+        return sorted(found, key=lambda row: (row["event"] is None, row["event"] or "", row["service"], row["name"]))
 
     async def look(self, service: str, name: str) -> dict[str, Any]:
         """A dry run of `remove`. `dropped` is None if the broker does not report it. Raises NotThere, InTheWay."""
@@ -70,16 +74,15 @@ class SubscriptionList:
         return {"service": service, "name": name, "queues": sorted(figures), "dropped": dropped}
 
     async def remove(self, service: str, name: str) -> dict[str, Any]:
-        """Removes the subscription from every major version that does not use it. Raises NotThere, InTheWay."""
+        """Removes the subscriptions of this name that no instance uses. Raises NotThere, InTheWay."""
         free = await self._unused(service, name)
         gone = sorted({queue.queue for each in free for queue in each.queues})
         broker = self.broker()
         dropped = sum([await broker.delete(queue) or 0 for queue in gone])
         if consumed := await broker.stats(gone):
             raise InTheWay(f"{consumed[0].queue} has a consumer again: try again when it has none")
-        for each in free:
-            if each.known is not None:
-                await self.pictures.registry.unsubscribed(service, each.known)
+        for known in (known for each in free for known in each.records):
+            await self.pictures.registry.unsubscribed(service, known)
         return {"service": service, "name": name, "queues": gone, "dropped": dropped}
 
     async def _unused(self, service: str, name: str) -> list[SubscriptionState]:
@@ -91,67 +94,84 @@ class SubscriptionList:
         free = [each for each in found if not each.is_used]
         if not free:
             raise InTheWay(
-                f"instances of {found[0].topic} have {name}: remove it from their settings (MESHQ_SUBSCRIBE), or have the app delete it "
+                f"instances of {service} have {name}: remove it from their settings (MESHQ_SUBSCRIBE), or have the app delete it "
                 f"(DELETE /v1/subscriptions/{name} at its sidecar)"
             )
         return free
 
-    async def queues(self, services: Iterable[str]) -> list[str]:
-        """The queues of the registry's subscriptions, without broadcasts, for a broker that does not list its
-        queues."""
-        return [queue for topic, known in await self._known(services) for queue in _queues(topic, known)]
-
-    async def _known(self, services: Iterable[str]) -> list[tuple[str, Known]]:
-        of = list(services)
-        with asking():
-            found = await self.pictures.registry.subscriptions_of(of)
-        return [
-            (names.topic(service, each.major), each) for service, known in zip(of, found, strict=True) for each in known
-        ]
-
     async def _find(self, service: str | None) -> list[SubscriptionState]:
         picture = await self.pictures.now()
         listed = {each.queue: each for each in await self.listed() or () if subscription_of(each.queue) is not None}
-        services = {*picture.services, *map(_service, listed)} if service is None else {service}
-        known = await self._known(sorted(services))
-        there = {queue for queue in listed if _service(queue) in services}
-        there.update(queue for topic, each in known for queue in _queues(topic, each))
+        services = (
+            sorted({*picture.services, *(_key(queue).service for queue in listed)}) if service is None else [service]
+        )
+        with asking():
+            records = dict(zip(services, await self.pictures.registry.subscriptions_of(services), strict=True))
+        declared: defaultdict[_Key, list[Known]] = defaultdict(list)
+        there = {queue for queue in [*listed, *subscription_queues(picture)] if _key(queue).service in records}
+        for owner, of_service in records.items():
+            for known in sorted(of_service, key=lambda each: each.major):
+                queues = known.declaration.queues(owner)
+                declared[_key(queues[0]) if queues else _Key(owner, known.subscription.name)].append(known)
+                there.update(queues)
         # The listing is a few seconds old, so a queue without consumers is checked again.
         sure = {queue for queue in there & listed.keys() if listed[queue].consumers or is_broadcast(queue)}
         exact = await self.broker().stats(sorted(there - sure))
-        by_name: defaultdict[tuple[str, str], list[QueueStats]] = defaultdict(list)
-        for figures in [*(listed[queue] for queue in sure), *exact]:
-            if of := subscription_of(figures.queue):
-                by_name[of].append(figures)
-        remembered = {(topic, each.subscription.name) for topic, each in known}
-        every: list[tuple[str, str, Known | None]] = [(topic, each.subscription.name, each) for topic, each in known]
-        every += [(topic, name, None) for topic, name in by_name if (topic, name) not in remembered]
-        found = []
-        for topic, name, each in every:
-            own = by_name[topic, name]
-            found.append(SubscriptionState(topic, name, each, own, _state(topic, each, _consumers(own), picture)))
-        return found
+        stats: defaultdict[_Key, list[QueueStats]] = defaultdict(list)
+        for each in [*(listed[queue] for queue in sure), *exact]:
+            stats[_key(each.queue)].append(each)
+        return [_describe(key, declared[key], stats[key], picture) for key in sorted({*declared, *stats})]
 
 
-def _queues(topic: str, known: Known) -> list[str]:
-    return [] if known.subscription.mode is Mode.BROADCAST else queues(known.subscription, topic, "")
+def subscription_queues(picture: Snapshot) -> list[str]:
+    """The durable queues of the snapshot's subscriptions, for a broker that does not list its queues."""
+    queues: list[str] = []
+    for name, service in picture.services.items():
+        for each in service.subscriptions:
+            queues += each.queues(name) + each.version_queues(name, service.majors if len(service.majors) > 1 else ())
+    return list(dict.fromkeys(queues))
 
 
-def _service(queue: str) -> str:
-    of = subscription_of(queue)
-    return "" if of is None else names.parse_topic(of[0])[0]
+class _Key(NamedTuple):
+    """Groups the queues of one subscription. `base` is "" for a broadcast."""
+
+    service: str
+    name: str
+    base: str = ""
+    is_partitioned: bool = False
 
 
-def _state(topic: str, known: Known | None, consumers: int | None, picture: Snapshot) -> str:
+def _key(queue: str) -> _Key:
+    if (parsed := parse_subscription_queue(queue)) is not None:
+        return _Key(parsed.service, parsed.name, parsed.base, parsed.partition is not None)
+    return _Key(*subscription_of(queue) or ("", ""))
+
+
+def _describe(key: _Key, records: Sequence[Known], stats: Sequence[QueueStats], picture: Snapshot) -> SubscriptionState:
+    shares = _shares(key, picture) if key.base else dict.fromkeys((each.major for each in records), 1.0)
+    state = _state(key.service, shares, records, _consumers(stats), picture)
+    return SubscriptionState(key.service, key.name, records, shares, stats, state)
+
+
+def _shares(key: _Key, picture: Snapshot) -> dict[int, float]:
+    queues = [partition_queue(key.base, p) for p in range(PARTITIONS)] if key.is_partitioned else [key.base]
+    weights = Counter[int]()
+    for queue in queues:
+        weights.update(consumers_of(queue, picture))
+    return {major: weight / weights.total() for major, weight in sorted(weights.items())}
+
+
+def _state(
+    owner: str, majors: Collection[int], records: Sequence[Known], consumers: int | None, picture: Snapshot
+) -> str:
     if consumers:
         return ACTIVE
-    if consumers is None:  # unknown is not the same as none
-        return WAITING
-    owner, major = names.parse_topic(topic)
     service = picture.services.get(owner)
-    states = {each.state for each in service.of_major(major)} - {State.DOWN} if service is not None else set()
+    if consumers is None or service is None:  # unknown is not the same as none
+        return WAITING
+    states = {each.state for each in service.instances if each.version.major in majors} - {State.DOWN}
     # An instance that is not ready consumes nothing, but may have the subscription.
-    if states == {State.READY} or (State.READY in states and (known is None or known.unwanted)):
+    if states == {State.READY} or (State.READY in states and all(each.unwanted for each in records)):
         return ABANDONED
     return WAITING
 
@@ -165,10 +185,13 @@ def _consumers(figures: Sequence[QueueStats]) -> int | None:
 
 
 def _row(found: SubscriptionState) -> dict[str, Any]:
-    about = None if found.known is None else found.known.subscription
+    majors = sorted({*found.shares, *(each.major for each in found.records)})
+    main = max(majors, key=lambda major: (found.shares.get(major, 0.0), major), default=None)
+    about = next((each.subscription for each in found.records if each.major == main), None)
     return {
-        "service": names.parse_topic(found.topic)[0],
-        "topic": found.topic,
+        "service": found.service,
+        "topic": None if main is None else names.topic(found.service, main),
+        "versions": [{"major": major, "share": round(found.shares.get(major, 0.0), 4)} for major in majors],
         "name": found.name,
         "event": None if about is None else str(about.events),
         "mode": None if about is None else about.mode.value,

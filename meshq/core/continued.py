@@ -11,6 +11,7 @@ from typing import NamedTuple
 from meshq.core.instances import EMPTY, TTL_MS, Current, ServiceRecord, Snapshot
 from meshq.core.names import Version
 from meshq.core.policy import Policy
+from meshq.core.subscriptions import Declaration
 
 RETURN_WITHIN = TTL_MS / 1000
 """Seconds after a loss in which known instances register again, each as soon as it notices. Until then they stay in
@@ -47,6 +48,8 @@ class Continued:
         """The majors before the loss, without those that the registry has named since."""
         self._current: Mapping[str, Current] = {}
         """Service -> the latest record of its current major."""
+        self._declarations: Mapping[str, tuple[Declaration, ...]] = {}
+        """Service -> the subscriptions before the loss, of the major versions that have had no instance since."""
 
     def remember(self, kept: Snapshot) -> None:
         """Begin with a picture of an earlier process. Its policies hold until there are newer ones, unless the registry
@@ -67,6 +70,7 @@ class Continued:
         if lost:
             self._before, self.return_until = self.picture, now + RETURN_WITHIN
             self._forgotten = {name: service.majors for name, service in self.picture.services.items()}
+            self._declarations = {name: service.subscriptions for name, service in self.picture.services.items()}
         elif self._before is not None and now >= self.return_until:
             self._before, self.return_until = None, math.inf
         if self._seen is EMPTY and _lineage(self._ruling) != _lineage(seen):
@@ -77,6 +81,9 @@ class Continued:
         self.picture = _with_majors(self._ruling, self._forgotten)
         if self._before is not None:
             self.picture = _carried_over(self._before, self.picture)
+        else:
+            self._declarations = _of_absent_versions(self._declarations, self.picture)
+        self.picture = _with_declarations(self.picture, self._declarations)
         self._current = _latest(self._current, self.picture)
         self.picture = _with_current(self.picture, self._current)
         return lost
@@ -134,6 +141,30 @@ def _with_majors(seen: Snapshot, forgotten: Mapping[str, Majors]) -> Snapshot:
     return replace(seen, services=MappingProxyType(services))
 
 
+def _of_absent_versions(
+    lost: Mapping[str, tuple[Declaration, ...]], picture: Snapshot
+) -> dict[str, tuple[Declaration, ...]]:
+    """Instances report their version's subscriptions again, but a version that is scaled to zero cannot."""
+    kept = {}
+    for name in lost.keys() & picture.services.keys():
+        service = picture.services[name]
+        absent = service.majors.keys() - {each.major for each in service.subscriptions}
+        absent -= {each.version.major for each in service.instances}
+        if declarations := tuple(each for each in lost[name] if each.major in absent):
+            kept[name] = declarations
+    return kept
+
+
+def _with_declarations(picture: Snapshot, lost: Mapping[str, tuple[Declaration, ...]]) -> Snapshot:
+    if not lost:
+        return picture
+    services = dict(picture.services)
+    for name in lost.keys() & services.keys():
+        declarations = dict.fromkeys(services[name].subscriptions + lost[name])
+        services[name] = replace(services[name], subscriptions=tuple(declarations))
+    return replace(picture, services=MappingProxyType(services))
+
+
 def _latest(known: Mapping[str, Current], picture: Snapshot) -> dict[str, Current]:
     """A record is forgotten with its major."""
     found: dict[str, Current] = {}
@@ -164,4 +195,4 @@ def _carried_over(before: Snapshot, after: Snapshot) -> Snapshot:
 def _joined(before: ServiceRecord, after: ServiceRecord) -> ServiceRecord:
     there = {instance.id for instance in after.instances}
     missing = (instance for instance in before.instances if instance.id not in there)
-    return ServiceRecord(after.name, after.majors, (*after.instances, *missing), after.current)
+    return replace(after, instances=(*after.instances, *missing))

@@ -4,7 +4,7 @@ A new major version breaks callers of the older one, so it must not get calls ju
 keeps a record of the current version. Every sidecar computes the current version from this record and the running
 instances. If the result changes, instances of the service update the record. So no call waits for the record."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from meshq.core.instances import Current, ServiceRecord, State
 
@@ -76,9 +76,10 @@ def _after(service: ServiceRecord, major: int, *, chosen: bool) -> Current:
     return Current(revision, major, min(_workloads(service, major), default=""), chosen=chosen)
 
 
-def highest(service: ServiceRecord) -> int:
-    """The highest ready major, else the highest with an instance, else the highest of all: its queue keeps the call."""
-    return max(service.majors, key=lambda major: (_rank(service, major), major))
+def highest(service: ServiceRecord, among: Collection[int] = ()) -> int:
+    """The highest ready major, else the highest with an instance, else the highest of all: its queue keeps the call.
+    `among` restricts the choice."""
+    return max(among or service.majors, key=lambda major: (_rank(service, major), major))
 
 
 def _rank(service: ServiceRecord, major: int) -> int:

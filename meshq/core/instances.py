@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from meshq.core.names import Version
 from meshq.core.policy import Policy
+from meshq.core.subscriptions import Declaration
 
 TTL_MS = 15_000
 """After this time without a renewal an instance is `suspect`, after twice the time `down`."""
@@ -129,6 +130,8 @@ class ServiceRecord:
     instances: tuple[Instance, ...] = ()
     current: Current | None = None
     """None: there was no call without a version."""
+    subscriptions: tuple[Declaration, ...] = ()
+    """The subscriptions that each major version declares, also while it has no instance."""
 
     def of_major(self, major: int) -> list[Instance]:
         return [i for i in self.instances if major in i.majors]

@@ -4,7 +4,7 @@ the subscription any more. The declaration on the broker identifies a subscripti
 from typing import Any, NamedTuple
 
 from meshq.core.subscription_parsing import parse
-from meshq.core.subscriptions import Subscription
+from meshq.core.subscriptions import Declaration, Subscription
 
 UNWANTED_MS = 30_000
 """After this time without a report by an instance, a subscription counts as unwanted. Instances report every
@@ -24,10 +24,13 @@ class Known(NamedTuple):
     """The time since an instance last reported the subscription."""
 
     @property
+    def declaration(self) -> Declaration:
+        return self.subscription.declared_by(self.major)
+
+    @property
     def field(self) -> str:
-        """The subscription's identity within its service."""
-        of = self.subscription
-        return f"{self.major} {of.name} {of.mode.value} {of.events}"
+        """The key of this record within its service."""
+        return str(self.declaration)
 
     @property
     def by_event(self) -> bool:

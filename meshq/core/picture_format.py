@@ -4,7 +4,7 @@
     32 bytes            SHA-256 of the rest
     msgpack             {"saved", "revision", "epoch", "services": [[name, [[major, version]...], [instance...]]...],
                         "policies": {service: a route policy, as JSON}, "policyMs": {service: when it was put},
-                        "current": {service: a Current}}
+                        "current": {service: a Current}, "subscriptions": {service: [a Declaration, as text]}}
 
 An instance is a row in the order of `_COLUMNS`. The file is a cache: it is read as a whole or not at all."""
 
@@ -18,6 +18,7 @@ import msgpack
 from meshq.core.instances import Commands, Current, Instance, Load, Pause, ServiceRecord, Snapshot, State
 from meshq.core.names import BadName, Version, parse_version
 from meshq.core.policy_parsing import parse_policy, policy_as_json
+from meshq.core.subscriptions import Declaration
 
 _MAGIC = b"meshq-picture 1\n"
 _DIGEST = 32
@@ -45,6 +46,7 @@ def encode_picture(picture: Snapshot, saved_ms: int) -> bytes:
         "policies": {name: policy_as_json(policy) for name, policy in picture.policies.items()},
         "policyMs": picture.policy_ms,
         "current": {service.name: service.current for service in picture.services.values() if service.current},
+        "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in picture.services.items()},
     }
     packed: bytes = msgpack.packb(content, default=_plain, strict_types=True)
     return _MAGIC + hashlib.sha256(packed).digest() + packed
@@ -60,8 +62,7 @@ def decode_picture(data: bytes) -> KeptPicture:
         raise ValueError("it is damaged: its checksum is wrong")
     try:
         content = msgpack.unpackb(packed)
-        current = {name: Current(*kept) for name, kept in content.get("current", {}).items()}
-        services = {name: _service(name, majors, rows, current.get(name)) for name, majors, rows in content["services"]}
+        services = {name: _service(name, majors, rows, content) for name, majors, rows in content["services"]}
         policies = {name: parse_policy(name, policy) for name, policy in content["policies"].items()}
         picture = Snapshot(
             int(content["revision"]),
@@ -76,9 +77,16 @@ def decode_picture(data: bytes) -> KeptPicture:
         raise ValueError(f"it cannot be read: {error!r}") from error
 
 
-def _service(name: str, majors: list[Any], rows: list[Any], current: Current | None) -> ServiceRecord:
+def _service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
     known = {int(major): parse_version(version) for major, version in majors}
-    return ServiceRecord(name, MappingProxyType(known), tuple(_instance(name, row) for row in rows), current)
+    current = content.get("current", {}).get(name)
+    return ServiceRecord(
+        name,
+        MappingProxyType(known),
+        tuple(_instance(name, row) for row in rows),
+        None if current is None else Current(*current),
+        tuple(map(Declaration.parse, content.get("subscriptions", {}).get(name, ()))),
+    )
 
 
 def _plain(value: Any) -> Any:

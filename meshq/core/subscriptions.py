@@ -4,7 +4,7 @@ A subscription may also take the messages of a queue or an exchange that belongs
 changes neither. For an exchange it binds a queue of its own. For a queue it keeps retries in a queue of its own, so
 that other consumers never see a message that meshq wrote."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -15,8 +15,9 @@ from meshq.core import topology
 from meshq.core.cloudevents import percent_encoded
 from meshq.core.envelopes import Parts
 from meshq.core.message import Request
+from meshq.core.names import parse_major, topic
 from meshq.core.plain import header_aliases
-from meshq.core.topology import Topology, without
+from meshq.core.topology import Binding, Topology
 
 ANY_NUMBER = ("**", "#")
 """Wildcards for any number of labels."""
@@ -77,7 +78,7 @@ UTC."""
 @dataclass(frozen=True, slots=True)
 class Subscription:
     name: str
-    """Instances of a service with the same subscription share a queue."""
+    """With the service and the `source`, this identifies the subscription in all major versions."""
     events: Pattern | Existing
     path: str
     """The app gets the events here. For `Existing` it is a template (core/plain.py)."""
@@ -96,6 +97,14 @@ class Subscription:
     dead_letters: Existing | None = None
     """The exchange or queue of others that gets dead messages in place of the mesh. Without a key, messages keep their
     routing key."""
+
+    @property
+    def source(self) -> str:
+        """Identifies the subscribed messages: `payments.*.v1` for events, `queue invoices` for an external source."""
+        return self.events.binding if isinstance(self.events, Pattern) else str(self.events)
+
+    def declared_by(self, major: int) -> "Declaration":
+        return Declaration(major, self.name, self.mode, self.source)
 
     @property
     def existing_queue(self) -> str:
@@ -127,14 +136,50 @@ class Subscription:
         return body
 
 
-def queues(subscription: Subscription, topic: str, instance: str) -> list[str]:
-    """The mesh's own queues that an instance consumes for this subscription. `topic` is the service's."""
-    name = subscription.name
-    if subscription.mode is Mode.ORDERED and isinstance(subscription.events, Pattern):
-        return [topology.partition_queue(topic, name, p) for p in range(topology.PARTITIONS)]
-    if subscription.mode is Mode.BROADCAST:
-        return [topology.broadcast_queue(topic, name, instance)]
-    return [topology.subscription_queue(topic, name)]
+class Declaration(NamedTuple):
+    """States that a major version of a service has a subscription. The registry snapshot holds all declarations."""
+
+    major: int
+    name: str
+    mode: Mode
+    source: str
+    """See `Subscription.source`."""
+
+    def __str__(self) -> str:
+        return f"{self.major} {self.name} {self.mode.value} {self.source}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Declaration":
+        """The inverse of `str`. Raises ValueError."""
+        major, name, mode, source = text.split(" ", 3)
+        return cls(parse_major(major), name, Mode(mode), source)
+
+    @property
+    def is_external(self) -> bool:
+        """Whether the source is a queue, exchange or stream of clients without meshq."""
+        return " " in self.source
+
+    @property
+    def is_split(self) -> bool:
+        """Whether single events are divided among major versions, through version queues."""
+        return self.mode in (Mode.SHARED, Mode.REPLAY)
+
+    def is_same_subscription(self, other: "Declaration") -> bool:
+        """Whether both declare one durable subscription. Each instance has its own `broadcast` subscription."""
+        return (self.name, self.source) == (other.name, other.source) and Mode.BROADCAST not in (self.mode, other.mode)
+
+    def queues(self, service: str) -> list[str]:
+        """The durable queues in which new events arrive: one, one per partition, or none in `broadcast` mode."""
+        if self.mode is Mode.BROADCAST:
+            return []
+        queue = topology.subscription_queue(service, self.name, self.source)
+        if self.mode is Mode.ORDERED and not self.is_external:
+            return [topology.partition_queue(queue, p) for p in range(topology.PARTITIONS)]
+        return [queue]
+
+    def version_queues(self, service: str, majors: Iterable[int]) -> list[str]:
+        """The version queues of these major versions; none unless the subscription `is_split`."""
+        return [topology.version_queue(self.queues(service)[0], major) for major in majors] if self.is_split else []
 
 
 def reader(subscription: Subscription, instance: str) -> str:
@@ -142,26 +187,24 @@ def reader(subscription: Subscription, instance: str) -> str:
     return f"{subscription.name}.{instance}" if subscription.mode is Mode.BROADCAST else subscription.name
 
 
-def declarations(subscription: Subscription, topic: str, instance: str) -> Topology:
-    """The subscription's part of the broker, without the dead letter queue, which belongs to the whole service."""
-    return without(_declarations(subscription, topic, instance), topology.dead(topic))
+def declarations(subscription: Subscription, service: str, major: int, instance: str = "") -> Topology:
+    """The subscription's queues and bindings, without its version queues.
 
-
-def _declarations(subscription: Subscription, topic: str, instance: str) -> Topology:
-    name, events = subscription.name, subscription.events
-    if isinstance(events, Existing):
-        one_by_one = subscription.mode is Mode.ORDERED
-        return topology.existing_subscription(topic, name, events.exchange, events.key, one_by_one=one_by_one)
-    pattern = events.binding
-    match subscription.mode:
-        case Mode.SHARED | Mode.EXCLUSIVE:
-            return topology.subscription(topic, name, pattern, exclusive=subscription.mode is Mode.EXCLUSIVE)
-        case Mode.ORDERED:
-            return topology.ordered_subscription(topic, name, pattern)
-        case Mode.BROADCAST:
-            return topology.broadcast_subscription(topic, name, pattern, instance)
-        case Mode.REPLAY:
-            return topology.replay_subscription(topic, name)
+    `major` and `instance` matter only in `broadcast` mode.
+    """
+    events, mode = subscription.events, subscription.mode
+    if mode is Mode.BROADCAST:
+        return topology.broadcast_subscription(topic(service, major), subscription.name, subscription.source, instance)
+    declared = Topology()
+    for partition, queue in enumerate(subscription.declared_by(major).queues(service)):
+        if mode is Mode.REPLAY:  # one instance fills the queue from the log
+            bindings = []
+        elif isinstance(events, Existing):
+            bindings = [Binding(events.exchange, queue, events.key)] if events.exchange else []
+        else:
+            bindings = topology.event_bindings(queue, events.binding, partition if mode is Mode.ORDERED else "*")
+        declared += topology.subscription(queue, bindings, single=mode in (Mode.ORDERED, Mode.EXCLUSIVE))
+    return declared
 
 
 def admission(subscription: Subscription) -> Callable[[Request], bool] | None:

@@ -38,8 +38,8 @@ PARTITIONS = 8
 at once."""
 
 BACKSTOP_DELIVERIES = 50
-"""The broker's limit for work queues. Our own count in the message ends retries much sooner, but does not see
-sidecars that crash with a message."""
+"""The delivery limit of work queues and subscriptions. Our own count in the message ends retries much sooner, but does
+not see sidecars that crash with a message."""
 UNLIMITED_DELIVERIES = 1_000_000
 
 Arguments = tuple[tuple[str, str | int], ...]
@@ -144,14 +144,23 @@ def results_key(service: str) -> str:
     return f"{service}.results"
 
 
-def subscription_queue(topic: str, name: str) -> str:
-    """`topic` is the subscribing service's."""
-    return f"meshq.{topic}.on.{name}"
+def subscription_queue(service: str, name: str, source: str) -> str:
+    """The queue of a subscription, shared by all major versions of the service.
+
+    `source` identifies the subscribed events (`Subscription.source`). The name has only its checksum, because a routing
+    key of the delay exchange must hold the whole name within 255 bytes.
+    """
+    return f"meshq.{service}.on.{name}.{crc32(source.encode()):08x}"
 
 
-def partition_queue(topic: str, name: str, partition: int) -> str:
-    """One of the queues of an `ordered` subscription."""
-    return f"meshq.{topic}.on.{name}.k{partition}"
+def partition_queue(queue: str, partition: int) -> str:
+    """One of the queues that replace the subscription queue `queue` in `ordered` mode."""
+    return f"{queue}.k{partition}"
+
+
+def version_queue(queue: str, major: int) -> str:
+    """The queue for events that other major versions forward from the subscription queue `queue` to `major`."""
+    return f"{queue}.v{major}"
 
 
 def broadcast_queue(topic: str, name: str, instance: str) -> str:
@@ -254,7 +263,11 @@ def calls(topic: str) -> Topology:
 def service(topic: str, ordered: bool = False) -> Topology:
     """The queues of a service for calls, durable messages and dead letters. `ordered`: also for messages with a key."""
     found = dead(topic)
-    found += _worked(topic, work_queue(topic), [Binding(CALLS, work_queue(topic), work_key(topic))])
+    work, dead_letters = work_queue(topic), ("x-dead-letter-routing-key", dead_queue(topic))
+    found += Topology(
+        queues=(_quorum(work, BACKSTOP_DELIVERIES, *_lossless_dead_letters(DEAD), dead_letters),),
+        bindings=(Binding(CALLS, work, work_key(topic)), _way_back(work, work)),
+    )
     for p in range(PARTITIONS if ordered else 0):
         found += _keyed(key_queue(topic, p), key_key(topic, p))
     return found + calls(topic)  # last, so that the call queue's existence implies the others'
@@ -277,60 +290,36 @@ def results(service: str) -> Topology:
 ONE_AT_A_TIME = ("x-single-active-consumer", True)
 
 
-def _worked(topic: str, name: str, bindings: Sequence[Binding], *more: tuple[str, str | int]) -> Topology:
-    """A queue whose messages are handled at least once: failed messages come back through the delay levels, and
-    those that the broker gives up become dead letters of `topic`. Queues with ONE_AT_A_TIME have no delivery limit,
-    because all messages of a consumer go back each time it stops."""
-    dead_letters = _lossless_dead_letters(DEAD)
-    limit = UNLIMITED_DELIVERIES if ONE_AT_A_TIME in more else BACKSTOP_DELIVERIES
-    queue = _quorum(name, limit, *dead_letters, ("x-dead-letter-routing-key", dead_queue(topic)), *more)
-    return Topology(queues=(queue,), bindings=(*bindings, _way_back(name, name)))
-
-
 def _way_back(queue: str, destination: str) -> Binding:
     """The binding out of the delay levels. Each bit of the key is a word, and the pattern counts them, so that no
     destination with a similar end matches."""
     return Binding(RETURN, queue, f"{'*.' * DELAY_LEVELS}{destination}")
 
 
-def subscription(topic: str, name: str, pattern: str, *, exclusive: bool = False) -> Topology:
-    """The queue of a `shared` or `exclusive` subscription. `topic` is the subscribing service's. `pattern` matches
-    event topics: `payments.settled.v1`, `payments.*.v1`, `payments.#.v1`."""
-    queue = subscription_queue(topic, name)
-    more = (ONE_AT_A_TIME,) if exclusive else ()
-    return _worked(topic, queue, _event_bindings(queue, pattern, "*"), *more) + dead(topic)
+def subscription(queue: str, bindings: Sequence[Binding] = (), *, single: bool = False) -> Topology:
+    """A durable queue of a subscription, and the binding through which retries return to it.
 
+    The broker dead-letters nothing from this queue, because dead-letter queues belong to major versions and this queue
+    does not. The sidecar enforces BACKSTOP_DELIVERIES instead.
 
-def ordered_subscription(topic: str, name: str, pattern: str) -> Topology:
-    found = dead(topic)
-    for p in range(PARTITIONS):
-        queue = partition_queue(topic, name, p)
-        found += _worked(topic, queue, _event_bindings(queue, pattern, str(p)), ONE_AT_A_TIME)
-    return found
+    Args:
+        bindings: The bindings through which new messages arrive.
+        single: Whether the queue has a single active consumer.
+    """
+    spec = _quorum(queue, UNLIMITED_DELIVERIES, REFUSES, *([ONE_AT_A_TIME] if single else []))
+    return Topology(queues=(spec,), bindings=(*bindings, _way_back(queue, queue)))
 
 
 def broadcast_subscription(topic: str, name: str, pattern: str, instance: str) -> Topology:
     """The queue ends with its connection. Retries come back to it; those still delayed when it ends go to LOST. DROPS,
     so that a slow instance does not hold up the others."""
     queue = Queue(broadcast_queue(topic, name, instance), (DROPS,), durable=False, exclusive=True)
-    bindings = [*_event_bindings(queue.name, pattern, "*"), _way_back(queue.name, queue.name)]
-    return Topology(queues=(queue,), bindings=tuple(bindings)) + dead(topic)
+    bindings = [*event_bindings(queue.name, pattern), _way_back(queue.name, queue.name)]
+    return Topology(queues=(queue,), bindings=tuple(bindings))
 
 
-def replay_subscription(topic: str, name: str) -> Topology:
-    """One instance of a `replay` subscription fills its queue from the log."""
-    queue = subscription_queue(topic, name)
-    return _worked(topic, queue, ()) + dead(topic)
-
-
-def existing_subscription(topic: str, name: str, exchange: str, key: str, *, one_by_one: bool) -> Topology:
-    """The mesh's own queue of a subscription to a queue or an exchange of others. `exchange` "": a queue."""
-    queue = subscription_queue(topic, name)
-    bindings = [Binding(exchange, queue, key)] if exchange else []
-    return _worked(topic, queue, bindings, *((ONE_AT_A_TIME,) if one_by_one else ())) + dead(topic)
-
-
-def _event_bindings(queue: str, pattern: str, partition: str) -> list[Binding]:
+def event_bindings(queue: str, pattern: str, partition: int | str = "*") -> list[Binding]:
+    """Bind `queue` to the events, immediate and delayed, whose topic matches `pattern`, such as `payments.*.v1`."""
     key = f"{pattern}.{partition}"
     return [Binding(EVENTS, queue, key), _way_back(queue, delayed_event(key))]
 
@@ -343,7 +332,7 @@ def log(event_topic: str) -> Topology:
     """The log of an event for replays: a stream, bounded by age and size."""
     arguments = (("x-queue-type", "stream"), ("x-max-age", LOG_AGE), ("x-max-length-bytes", LOG_BYTES))
     queue = Queue(log_queue(event_topic), arguments)
-    return Topology(queues=(queue,), bindings=tuple(_event_bindings(queue.name, event_topic, "*")))
+    return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
 def replies(service: str, instance: str, epoch: str) -> Topology:
@@ -414,7 +403,11 @@ def _destination(key: str) -> Destination:
 
 _BY_TOPIC = re.compile(r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work|dead|key\.[0-9]+|on\..+)", re.ASCII)
 _DELAY_KEY = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
-_PARTITION = re.compile(r"k[0-9]", re.ASCII)
+_SUBSCRIPTION = re.compile(
+    r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
+    r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9}))?",
+    re.ASCII,
+)
 _ANSWERED = re.compile(r"(?P<service>[a-z][a-z0-9-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
 _EVENT_KEY = re.compile(r".+\.v[0-9]+\.[0-9]+", re.ASCII)
 
@@ -425,8 +418,32 @@ class QueueName(NamedTuple):
     """call work key event results delay dead lost log reply"""
 
 
+class SubscriptionQueue(NamedTuple):
+    """The parts of the name of a durable subscription queue."""
+
+    service: str
+    name: str
+    base: str
+    """The name without the partition or the major version, as `subscription_queue` returns it."""
+    partition: int | None
+    major: int | None
+    """Set for a version queue."""
+
+
+def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
+    """Return None for any other queue, including that of a `broadcast` subscription."""
+    match = _SUBSCRIPTION.fullmatch(queue)
+    if match is None:
+        return None
+    partition, major = (None if text is None else int(text) for text in match.group("partition", "major"))
+    return SubscriptionQueue(match["service"], match["name"], match["base"], partition, major)
+
+
 def read_name(queue: str) -> QueueName | None:
-    """`meshq.orders.v2.call` -> (`orders.v2`, `call`); None for a queue that is not meshq's."""
+    """`meshq.orders.v2.call` -> (`orders.v2`, `call`); None for a queue that is not meshq's.
+
+    The durable queues of a subscription have no topic: the route policy decides which major version consumes them.
+    """
     if queue == LOST:
         return QueueName(None, "lost")
     if not queue.startswith(PREFIX):
@@ -435,6 +452,8 @@ def read_name(queue: str) -> QueueName | None:
         return QueueName(None, "delay")
     if queue.startswith("meshq.log."):
         return _of_topic(queue.removeprefix("meshq.log."), "log")
+    if _SUBSCRIPTION.fullmatch(queue):
+        return QueueName(None, "event")
     match = _BY_TOPIC.fullmatch(queue)
     if match is not None:
         kind = match["rest"].partition(".")[0]
@@ -478,10 +497,8 @@ def partition(queue: str) -> int | None:
 
 def is_partition(queue: str) -> bool:
     """Whether the queue has messages that are ordered by key."""
-    name = read_name(queue)
-    if name is None or name.kind not in ("key", "event"):
-        return False
-    return name.kind == "key" or _PARTITION.fullmatch(queue.rpartition(".")[2]) is not None
+    parsed = parse_subscription_queue(queue)
+    return (partition(queue) if parsed is None else parsed.partition) is not None
 
 
 def holds_calls(queue: str) -> bool:
@@ -491,21 +508,20 @@ def holds_calls(queue: str) -> bool:
 
 
 def subscription_of(queue: str) -> tuple[str, str] | None:
-    """The topic and the name of a queue's subscription: `meshq.orders.v1.on.settled.k3` -> (`orders.v1`, `settled`)."""
-    name = read_name(queue)
-    if name is None or name.topic is None or name.kind != "event":
+    """The service and the name of a queue's subscription, in any mode; None for another kind of queue."""
+    if (parsed := parse_subscription_queue(queue)) is not None:
+        return parsed.service, parsed.name
+    if not is_broadcast(queue):
         return None
-    return name.topic, queue.removeprefix(f"{PREFIX}{name.topic}.on.").partition(".")[0]
+    _, service, _, _, name, *_ = queue.split(".")
+    return service, name
 
 
 def is_broadcast(queue: str) -> bool:
     """Whether a `broadcast` subscription has this queue for one instance:
     `meshq.orders.v2.on.audit.orders-7d9f-k3m2qa`."""
     name = read_name(queue)
-    if name is None or name.topic is None or name.kind != "event":
-        return False
-    _, _, part = queue.removeprefix(f"{PREFIX}{name.topic}.on.").partition(".")
-    return bool(part) and _PARTITION.fullmatch(part) is None
+    return name is not None and name.topic is not None and name.kind == "event" and queue.count(".") == 5
 
 
 def delay_destination(key: str) -> str | None:

@@ -268,11 +268,17 @@ def _instance_faults(apps: tuple[App, ...]) -> Iterable[SettingFault]:
 
 
 def _subscription_faults(mesh: MeshFile) -> Iterable[SettingFault]:
+    modes: dict[tuple[str, str, str], Mode] = {}
     for index, app in enumerate(mesh.apps):
         at = place(app, index, "subscribe")
         if app.subscribe and not app.serves:
             yield SettingFault(at, "events are posted to the app, but port: 0 means that it has no port")
         for each in app.subscribe:
+            if each.mode is not Mode.BROADCAST:
+                first = modes.setdefault((app.service, each.name, each.source), each.mode)
+                if first is not each.mode:
+                    hint = "use the same mode or another name"
+                    yield SettingFault(at, f"{each.name} is {first.value} in another version of {app.service}: {hint}")
             if isinstance(each.events, Existing) and mesh.broker == "embedded:":
                 hint = "name the RabbitMQ that has it, broker: amqp://host (or --broker)"
                 yield SettingFault(at, f"the embedded broker has no {each.events}: {hint}")

@@ -27,6 +27,7 @@ from meshq.core.cloudevents import (
     read_json,
 )
 from meshq.core.errors import Code, Problem, Refused, refuse
+from meshq.core.event_routing import queues_to_activate
 from meshq.core.http import (
     TRACE_CONTEXT,
     Carried,
@@ -36,9 +37,11 @@ from meshq.core.http import (
     header,
     method_not_allowed,
 )
+from meshq.core.instances import Snapshot
 from meshq.core.message import Request, encode_request
 from meshq.core.names import BadName, EventAddress, parse_event
 from meshq.core.plain import properties
+from meshq.core.routing import MAX_ROUTES
 from meshq.core.sinks import ORDERING, Sink, as_plain, place_of
 from meshq.messaging.handover import Fate, Handover
 from meshq.messaging.sender import Sender
@@ -74,12 +77,14 @@ class _Post(NamedTuple):
 
 class Publishing:
     """`received(key)` tells whether the publisher got this idempotency key from another service. An event with one of
-    the `sinks` goes there, and to no subscriber in the mesh."""
+    the `sinks` goes there, and to no subscriber in the mesh. `wake` gets the queues of subscribers that have no
+    instance."""
 
     def __init__(
         self,
         sender: Sender,
         handover: Handover,
+        wake: Callable[[str], None],
         received: Callable[[bytes], bool] = lambda key: False,
         sinks: Iterable[Sink] = (),
     ) -> None:
@@ -87,6 +92,10 @@ class Publishing:
         self._handover = handover
         self._clock = sender.clock
         self._service = sender.service
+        self._wake = wake
+        self._snapshot: Snapshot | None = None
+        self._inactive: dict[str, tuple[str, ...]] = {}
+        """Routing key -> `queues_to_activate` in `_snapshot`."""
         self._received = received
         self._sinks = {sink.event.topic: sink for sink in sinks}
         self._source = f"/{sender.service}".encode()
@@ -167,11 +176,23 @@ class Publishing:
             event=post.topic,
             passed_on=post.passed_on,
         )
-        exchange, routing_key = topology.EVENTS, topology.event_key(post.topic, topology.partition_of(key))
+        partition = topology.partition_of(key)
+        exchange, routing_key = topology.EVENTS, topology.event_key(post.topic, partition)
         if post.delay:
             exchange = topology.DELAY
             routing_key = topology.delay_key(post.delay, topology.delayed_event(routing_key))
+        else:
+            self._activate_subscribers(post.topic, partition, routing_key)
         return Publication(exchange, routing_key, encode_request(request), ident, "event", priority=post.priority)
+
+    def _activate_subscribers(self, event_topic: str, partition: int, routing_key: str) -> None:
+        snapshot = self._sender.pictures.picture
+        if snapshot is not self._snapshot or len(self._inactive) >= MAX_ROUTES:
+            self._snapshot, self._inactive = snapshot, {}
+        if (queues := self._inactive.get(routing_key)) is None:
+            queues = self._inactive[routing_key] = tuple(queues_to_activate(snapshot, event_topic, partition))
+        for queue in queues:
+            self._wake(queue)
 
     def _for_others(self, sink: Sink, event: EncodedEvent, ident: str, key: str, post: _Post) -> Publication:
         """The event as a plain message. Raises Refused."""

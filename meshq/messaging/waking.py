@@ -23,7 +23,7 @@ class Waking:
         self._telling = False
 
     def wake(self, topic: str) -> None:
-        """Report that a message was sent to `topic`."""
+        """Report that a message was sent to `topic`, which may also be the name of a subscription queue."""
         now = self._clock.monotonic()
         last = self._told.get(topic)
         if last is not None and now < last + EVERY:

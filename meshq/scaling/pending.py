@@ -20,6 +20,7 @@ from meshq.core.instances import State
 from meshq.core.reports import Calls, Report
 from meshq.core.topology import is_broadcast, is_partition, read_name, results_service
 from meshq.ports import QueueStats
+from meshq.scaling.subscriptions import Attributed
 from meshq.scaling.workloads import Topic
 
 SHARED = frozenset({"call", "work", "key", "event"})
@@ -46,9 +47,12 @@ UNKNOWN = SharedCounts(None, None, None)
 
 
 class MeshFigures:
-    """The results of one look, grouped by owner. An argument is None if its server did not answer."""
+    """The results of one look, grouped by owner. `queues` and `reports` are None if their server did not answer.
+    `events` has the durable subscription queues, by topic."""
 
-    def __init__(self, queues: Iterable[QueueStats] | None, reports: Reports | None) -> None:
+    def __init__(
+        self, queues: Iterable[QueueStats] | None, reports: Reports | None, events: Iterable[Attributed] = ()
+    ) -> None:
         self.reports = reports
         self.knows_queues = queues is not None
         self.shared: dict[str, list[QueueStats]] = defaultdict(list)
@@ -69,6 +73,8 @@ class MeshFigures:
         """Topic -> instance of its service -> waited calls that it gave back, also while it drained."""
         for queue in queues or ():
             self._sort(queue)
+        for topic, queue in events:
+            self.shared[topic].append(queue)
         for (service, ident), report in (reports or {}).items():
             self._note(service, ident, report)
 

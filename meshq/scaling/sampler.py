@@ -11,6 +11,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from meshq.core import names
@@ -168,9 +169,9 @@ class Sampler:
         begun = self.clock.monotonic()
         self._agreeing.looks()
         queues, picture, reports, _ = await asyncio.gather(
-            self._ask("queues", self.list_queues()),
-            self._ask("registry", self.registry.snapshot()),
-            self._ask("reports", self.registry.reports()),
+            self._ask("queues", self.list_queues),
+            self._ask("registry", self.registry.snapshot),
+            self._ask("reports", self.registry.reports),
             self._hear(),
         )
         if picture is not None:
@@ -195,7 +196,7 @@ class Sampler:
         self, queues: Sequence[QueueStats] | None, picture: Snapshot | None, reports: Sequence[Reported] | None
     ) -> None:
         wanted = topics(self.picture)
-        seen = Observation(self.clock.monotonic(), queues, picture, reports)
+        seen = Observation(self.clock.monotonic(), queues, picture and self.picture, reports)
         samples = self._sampling.samples(wanted, seen, {each.name: self._table.lead(each.name) for each in wanted})
         whole = wholes(self.picture, wanted)
         samples |= self._wholes.samples(whole, samples)
@@ -210,10 +211,10 @@ class Sampler:
                 with suppress(RegistryAway):  # the next look tries again
                     await self.registry.keep_current(name, due)
 
-    async def _ask(self, what: str, answer: Awaitable[T]) -> T | None:
+    async def _ask(self, what: str, request: Callable[[], Awaitable[T]]) -> T | None:
         try:
             async with asyncio.timeout(ANSWERS_WITHIN):
-                found = await answer
+                found = await request()
         except (OSError, RegistryAway) as error:
             said = str(error) or f"the {what} did not answer within {ANSWERS_WITHIN:g} s"
             if self._faults.get(what) != said:
@@ -247,7 +248,8 @@ class Sampler:
             except RegistryAway:
                 await asyncio.sleep(AGAIN)
                 continue
-            for topic in woken:
+            subscribers = partial(self._sampling.subscriptions.topics_to_activate, snapshot=self.picture)
+            for topic in (each for name in woken for each in subscribers(name) or [name]):
                 woke = self._table.wake(topic, self.clock.monotonic(), self.clock.mesh_ms())
                 if woke is not None:
                     logger.info("%s has no replica and a message", topic)

@@ -1,20 +1,17 @@
-"""Builds one sample per topic from the broker's counts, the registry's state and the sidecars' reports. No I/O.
+"""Builds one sample per topic from the broker's counts, the registry's state and the sidecars' reports. No I/O."""
 
-Events in an abandoned subscription do not count as work, because more replicas would not consume them either.
-"""
-
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from meshq.core.instances import LIVE, Snapshot, State
+from meshq.core.instances import EMPTY, LIVE, Snapshot, State
 from meshq.core.reports import Calls, Report, Reported, Work
 from meshq.core.scaling.counting import Left, Spread, Sum
 from meshq.core.scaling.values import Sample
-from meshq.core.topology import read_name
 from meshq.ports import QueueStats
 from meshq.scaling.pending import MeshFigures, SharedCounts, besides, messages
+from meshq.scaling.subscriptions import SubscriptionBacklogs
 from meshq.scaling.workloads import Topic
 
 
@@ -53,7 +50,8 @@ class Sampling:
 
     def __init__(self) -> None:
         self._sums: dict[str, _Sums] = defaultdict(_Sums)
-        self._unheard = Unheard()
+        self.subscriptions = SubscriptionBacklogs()
+        self._snapshot = EMPTY
         self._renewed: dict[tuple[str, str], tuple[int, float]] = {}
         """Service and instance -> the registry's timestamp of its last report, and when this machine first saw it."""
 
@@ -61,8 +59,9 @@ class Sampling:
         self, wanted: Sequence[Topic], seen: Observation, leads: Mapping[str, float | None]
     ) -> dict[str, Sample]:
         reports = self._by_instance(seen)
-        queues = None if seen.queues is None else self._unheard.without(seen.queues)
-        mesh = MeshFigures(queues, reports)
+        self._snapshot = seen.picture or self._snapshot
+        events = [] if seen.queues is None else self.subscriptions.attribute(seen.queues, self._snapshot, seen.at)
+        mesh = MeshFigures(seen.queues, reports, events)
         existing = self._existing(wanted, mesh)
         found = {
             topic.name: self._sample(topic, seen, mesh, leads.get(topic.name), existing.get(topic.name, ()))
@@ -195,30 +194,3 @@ def _slots(topic: Topic, own: Mapping[str, Report] | None) -> float | None:
     if not told:
         told = [each.load.capacity for each in topic.instances if each.load.capacity]
     return sum(told) / len(told) if told else None
-
-
-LOOKS = 2
-"""Consecutive looks without a consumer, while the service consumes other queues, after which a subscription counts as
-abandoned. An app may subscribe a moment after it starts.
-"""
-
-
-class Unheard:
-    """Finds abandoned subscriptions. Remembers them while their service has no replica, because then no queue has
-    consumers.
-    """
-
-    def __init__(self) -> None:
-        self._looks: Counter[str] = Counter()
-
-    def without(self, queues: Sequence[QueueStats]) -> list[QueueStats]:
-        """Returns `queues` without the abandoned subscriptions."""
-        named = [(each, name) for each in queues if (name := read_name(each.queue)) is not None]
-        consumed = {name.topic for each, name in named if each.consumers and name.kind in ("call", "work")}
-        events = {each.queue: each.consumers for each, name in named if name.kind == "event" and name.topic in consumed}
-        for queue, consumers in events.items():
-            if consumers:
-                del self._looks[queue]
-            elif consumers == 0:
-                self._looks[queue] += 1
-        return [each for each in queues if self._looks[each.queue] < LOOKS]

@@ -251,10 +251,12 @@ class Sidecar:
             self._store,
             clock,
             self.work.queues,
-            self._own_topic,
-            settings.instance,
+            self.pictures,
+            self._identity,
             partial(self._registry.keep_copied, settings.service),
+            self._chance,
         )
+        self.pictures.on_change(self._subscriptions.see)
         self._leftovers = Leftovers(
             broker, self._registry, clock, self._subscriptions, lambda: self._membership.duty.now.state is State.READY
         )
@@ -303,7 +305,7 @@ class Sidecar:
         api = OwnApi(
             has_token=bool(settings.api_token),
             requests=self.requests.handle,
-            publish=Publishing(self._sender, self._handover, received, settings.publish).handle,
+            publish=Publishing(self._sender, self._handover, self._wake, received, settings.publish).handle,
             subscriptions=self._subscriptions_api.handle,
             services=self._services.handle,
             self_=own.handle,
@@ -357,7 +359,10 @@ class Sidecar:
         await self._broker.open()
         if self._forwarder is not None:
             self._forwarder.start()
+        if settings.subscribe:  # the snapshot decides whether this version consumes them
+            await self._membership.look()
         await self._subscriptions.open(settings.subscribe, settings.log_events)
+        self._tasks.start(self._subscriptions.run(), "route events among major versions")
         if not (settings.durable and settings.ordered):
             self._tasks.start(self._go_on_as_before(), "look for queues from before")
         self._tasks.start(self._leftovers.watch(), "look for subscriptions that nobody has")

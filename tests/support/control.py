@@ -4,8 +4,10 @@ from typing import Any
 
 from meshq.core import dead, topology
 from meshq.core.instances import Instance, ServiceRecord, State
+from meshq.core.known_subscriptions import Known
 from meshq.core.message import DeadLetter, Request, encode_dead_letter, encode_request
 from meshq.core.names import parse_version
+from meshq.core.subscriptions import Subscription, declarations
 from meshq.ports import Publication
 from tests.support.harness import Harness
 
@@ -35,6 +37,14 @@ async def get_instance(harness: Harness, service: str, instance_id: str) -> Inst
 
 async def declare(harness: Harness, queues: topology.Topology) -> None:
     await (await harness.broker_client(USER)).declare(queues)
+
+
+async def subscribe(harness: Harness, service: str, subscription: Subscription, *majors: int) -> None:
+    """Declare and report a subscription as the sidecars of these major versions do."""
+    forwarding = subscription.declared_by(majors[0]).version_queues(service, majors if len(majors) > 1 else ())
+    queues = topology.shared() + declarations(subscription, service, majors[0])
+    await declare(harness, sum(map(topology.subscription, forwarding), queues))
+    await harness.registry.subscriptions(service, [Known(major, subscription, False) for major in majors])
 
 
 async def existing_queues(harness: Harness, *names: str) -> list[str]:

@@ -341,6 +341,9 @@ class AmqpBroker:
         for each in faults:
             logger.warning("%s: queues that are not needed any more were not deleted: %s", self._name, each)
 
+    def forget(self, declared: Topology) -> None:
+        self._desired.remove(declared)
+
     async def delete(self, queue: str) -> int | None:
         connection = self._consuming.connection
         if connection is None:

@@ -142,6 +142,9 @@ class EmbeddedBroker:
             self._hub.places.withdraw(gone, self)
             self._assert()
 
+    def forget(self, declared: Topology) -> None:
+        self._desired.remove(declared)
+
     async def delete(self, queue: str) -> int | None:
         if not self._connected:
             raise BrokerAway(f"queue {queue!r} cannot be deleted: {self._reason}")

@@ -193,7 +193,11 @@ class EmbeddedRegistry:
     async def subscriptions(self, service: str, held: Sequence[Known] = ()) -> Sequence[Known]:
         now = self._now()
         if held:
-            self._subscriptions.setdefault(service, {}).update({each.field: (each, now) for each in held})
+            records = self._subscriptions.setdefault(service, {})
+            is_new = any(each.field not in records for each in held)
+            records.update({each.field: (each, now) for each in held})
+            if is_new:
+                self._note_change()
             self._keep()
         known = self._subscriptions.get(service, {}).values()
         return [each._replace(idle_ms=max(0, now - at_ms)) for each, at_ms in known]
@@ -203,7 +207,8 @@ class EmbeddedRegistry:
 
     async def unsubscribed(self, service: str, known: Known) -> bool:
         removed = self._subscriptions.get(service, {}).pop(known.field, None)
-        self._keep()
+        if removed is not None:
+            self._note_change()
         return removed is not None
 
     async def retire(self, service: str, major: int) -> bool:
@@ -292,7 +297,8 @@ class EmbeddedRegistry:
     def _service(self, name: str, majors: Mapping[int, Version]) -> ServiceRecord:
         leases = sorted(self._leases.of(name).items())
         seen = (replace(lease.record, state=lease.seen) for _, lease in leases)
-        return ServiceRecord(name, MappingProxyType(dict(majors)), tuple(seen), self._current.get(name))
+        declared = tuple(known.declaration for _, (known, _) in sorted(self._subscriptions.get(name, {}).items()))
+        return ServiceRecord(name, MappingProxyType(dict(majors)), tuple(seen), self._current.get(name), declared)
 
     def _note_change(self, *services: str) -> None:
         for name in services:

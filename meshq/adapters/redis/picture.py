@@ -13,7 +13,7 @@ import asyncio
 import hashlib
 import logging
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
@@ -28,6 +28,7 @@ from meshq.adapters.redis.scripts import FunctionCall, Keys, Logged, ScriptRunne
 from meshq.core.instances import Current, ServiceRecord, Snapshot, holds
 from meshq.core.names import Version, parse_major, parse_version
 from meshq.core.policy import Policy
+from meshq.core.subscriptions import Declaration
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +85,9 @@ class ServiceReader:
         if before is not None and only is not None:
             read = set(only)
             instances += [instance for instance in before.service.instances if instance.id not in read]
-        service = ServiceRecord(name, MappingProxyType(majors), tuple(sorted(instances, key=lambda i: i.id)), current)
+        instances.sort(key=lambda instance: instance.id)
+        declared = tuple(self._declarations(name, what))
+        service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current, declared)
         if before is not None and only is not None:
             born = what.get(b"born", b"")
             return before._replace(service=service, policy=policy, policy_ms=policy_ms, born=born, memory=memory)
@@ -133,6 +136,13 @@ class ServiceReader:
                 what = "current major" if field == b"current" else f"major {field.decode()}"
                 self._note_broken(name, what, text, error)
         return dict(sorted(majors.items())), current
+
+    def _declarations(self, name: str, fields: dict[bytes, bytes]) -> Iterator[Declaration]:
+        for field in sorted(field for field in fields if field.startswith(b"on ")):
+            try:
+                yield Declaration.parse(field[3:].decode())
+            except ValueError as error:
+                self._note_broken(name, "subscription", field, error)
 
     def _note_broken(self, service: str, what: str, content: bytes, error: Exception) -> None:
         """Log each unreadable record once, and leave it alone. A later version of meshq or another program may have

@@ -210,15 +210,20 @@ class RedisRegistry:
 
     async def subscriptions_of(self, services: Sequence[str]) -> Sequence[Sequence[Known]]:
         calls = [FunctionCall("service/subscriptions", self._keys.subscriptions(name), ("",)) for name in services]
-        answers = [answer or (0, 0, ()) for answer in await self._calls.run_each(calls)]
-        return [list(records.subscriptions(known, now)) for now, _, known in answers]
+        answers = [answer or (0, 0, (), 0) for answer in await self._calls.run_each(calls)]
+        return [list(records.subscriptions(known, now)) for now, _, known, _ in answers]
 
     async def unsubscribed(self, service: str, known: Known) -> bool:
         _, forgotten, _ = await self._subscriptions(service, known.field)
         return bool(forgotten)
 
     async def _subscriptions(self, service: str, *args: str) -> Any:
-        return await self._calls.run("service/subscriptions", self._keys.subscriptions(service), args)
+        keys = self._keys.subscriptions(service)
+        now, removed, known, changed = await self._calls.run("service/subscriptions", keys, args)
+        if changed:
+            await self._slot.note("subscriptions", f"{service}/")
+            await self._said(service, now)
+        return now, removed, known
 
     async def retire(self, service: str, major: int) -> bool:
         keys = self._keys.with_policy(service)

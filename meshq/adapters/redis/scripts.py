@@ -257,7 +257,7 @@ class Keys:
         return [f"mq:{{{self._mesh}:{service}}}:callers"]
 
     def subscriptions(self, service: str) -> list[str]:
-        return [f"mq:{{{self._mesh}:{service}}}:subscriptions"]
+        return [*self.service(service), f"mq:{{{self._mesh}:{service}}}:subscriptions"]
 
 
 def said(keys: Keys, service: str, until_ms: int, instances: Sequence[str]) -> FunctionCall:

@@ -77,7 +77,7 @@ function waiting(record, ofEvents) {
 function subscriptions(topic, record) {
   const names = new Map();
   for (const queue of record.queues.filter(isEvent)) {
-    const name = queue.queue.slice(`meshq.${topic}.on.`.length).split(".")[0];
+    const name = queue.queue.match(/^meshq\.[^.]+(?:\.v\d+)?\.on\.([^.]+)/)[1];
     names.set(name, [...(names.get(name) ?? []), queue]);
   }
   return [...names].map(([name, queues]) => ({ topic, event: name, waiting: waiting({ queues }, true), rate: queues.reduce((sum, queue) => sum + (queue.inRate ?? 0), 0) }));

@@ -107,9 +107,9 @@ def _of_one_service(lies_in: str, queue: str) -> bool:
     """Whether `lies_in` is a dead-letter queue of the service that owns `queue`. Only that service could have put the
     letter there."""
     before, after = read_name(lies_in), read_name(queue)
-    if before is None or after is None or not before.topic or not after.topic:
+    if before is None or after is None or not (after.topic or after.kind == "event") or after.kind == "log":
         return False
-    return before.kind == "dead" and before.topic.rpartition(".v")[0] == after.topic.rpartition(".v")[0]
+    return before.kind == "dead" and lies_in.split(".")[1] == queue.split(".")[1]
 
 
 def _fresh(request: Request, to: Route | None, now_ms: int, sender: str) -> Request:
@@ -160,17 +160,22 @@ def _place(letter: Letter, force: bool) -> _Place | Stays:
     name = read_name(letter.queue)
     if event is None and (name is None or name.kind not in ("call", "work", "key", "event")):
         return Stays(f"its queue ({letter.queue or 'unknown'}) does not take messages: name an address with --to")
-    foreign = letter.lies_in != topology.LOST and (event is not None or name is None or name.topic != letter.topic)
-    if foreign and not force:
+    if name is not None and name.kind == "event":  # a subscription belongs to all major versions
+        is_own = _of_one_service(letter.lies_in, letter.queue)
+    else:
+        is_own = name is not None and name.topic == letter.topic
+    if not (is_own or force or letter.lies_in == topology.LOST):
         return _of_another(letter)
     if event is not None:
         return topology.EVENTS, event, letter.queue
     assert name is not None
-    assert name.topic is not None
     if name.kind == "event":
+        parsed = topology.parse_subscription_queue(letter.queue)
+        queue = letter.queue if parsed is None or parsed.major is None else parsed.base
         # Only the delay queues lead to a single subscription. There must be a delay: if the queue disappears at this
         # moment, only the x-death header of the last delay queue says where the message was to go.
-        return topology.DELAY, topology.delay_key(1, letter.queue), letter.queue
+        return topology.DELAY, topology.delay_key(1, queue), queue
+    assert name.topic is not None
     part = partition(letter.queue)
     if part is not None:
         return topology.CALLS, topology.key_key(name.topic, part), letter.queue

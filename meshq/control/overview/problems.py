@@ -98,18 +98,19 @@ def _topics(overview: Overview) -> Iterator[MeshProblem]:
 def _nobody(name: str, queue: Mapping[str, Any], overview: Overview) -> MeshProblem:
     many, problem = queue["ready"], f"nobody:{queue['queue']}"
     age = queue["oldestAgeSeconds"]
-    service, major = parse_topic(name)
+    of = subscription_of(queue["queue"])
+    service = parse_topic(name)[0] if of is None else of[0]  # the queue has no topic if its service is not registered
     known = overview["services"].get(service)
     versions = [] if known is None else [version for version in known["versions"] if version["topic"] == name]
     oldest = "" if age is None else f"The oldest waits for {_time(age)}."
     detail = f"{oldest} {_faults(versions)}".strip()
-    if queue["kind"] == "event" and (of := subscription_of(queue["queue"])) is not None:
+    if of is not None:
         leave = f"Start an instance that has it, or remove it: `meshq subscriptions remove {service} {of[1]}`."
         todo = _who_could(versions, leave)
         return MeshProblem(
             problem,
             WARNING if todo is leave else BAD,
-            f"{counted(many, 'event')} wait{_s(many)} for the subscription {of[1]} of {_called(name)}, which no instance "
+            f"{counted(many, 'event')} wait{_s(many)} for the subscription {of[1]} of {_called(name) if versions else service}, which no instance "
             f"{'uses' if todo is leave else 'can take now'}.",
             detail,
             todo,
@@ -120,7 +121,7 @@ def _nobody(name: str, queue: Mapping[str, Any], overview: Overview) -> MeshProb
         BAD,
         f"{counted(many, 'message')} wait{_s(many)} for {_called(name)}, and nothing takes {'it' if many == 1 else 'them'}.",
         detail,
-        _who_could(versions, f"Start an instance of {service} {major}.x."),
+        _who_could(versions, f"Start an instance of {service} {parse_topic(name)[1]}.x."),
         topic=name,
     )
 

@@ -66,6 +66,8 @@ class SidecarStatus:
         checks |= self.membership.checks()
         if self.serves():
             checks["app"] = "" if self.health.well else self.health.reason
+        if error := self.subscriptions.error:
+            checks["subscriptions"] = error
         if self.drain.begun:
             checks["drain"] = "draining"
         return checks

@@ -82,12 +82,15 @@ class SubscriptionsApi:
             )
         if not self.durable:
             raise refuse(Code.BAD_REQUEST, "this service takes no events: set MESHQ_DURABLE=1")
+        subscription = _read(name, body)
         try:
-            created, shown = await self.subscriptions.put(_read(name, body))
+            previous, shown = await self.subscriptions.put(subscription)
         except Conflict as why:
             return conflict(str(why))
         self.leftovers.changed()
-        status = 202 if shown["state"] == "pending" else 201 if created else 200
+        if previous is not None and previous.subscription.source != subscription.source:
+            await self.leftovers.ended(previous, replaced=True)
+        status = 202 if shown["state"] == "pending" else 201 if previous is None else 200
         answer = as_json(shown, status)
         answer.headers.append((b"Location", PATH + b"/" + name.encode()))
         return answer

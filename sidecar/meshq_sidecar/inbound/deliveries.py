@@ -40,8 +40,7 @@ class Deliveries:
 
     def take(self, consumer: Consumer, delivery: Delivery) -> None:
         source = consumer.source
-        if source.own_queue:
-            delivery.queue = source.own_queue
+        delivery.queue = source.own_queue or source.forwarded_from or delivery.queue
         if source.template is not None and not self._is_of_the_mesh(source, delivery.user_id):
             delivery.content_type = ""
         # Without a subscription, the message was already on its way when the consumer was cancelled.

@@ -32,7 +32,7 @@ from meshq.core.plain import CORRELATION, MOST_BYTES, STATUS, Lacking, fit, prop
 from meshq.core.selectors import Selector
 from meshq.core.sinks import as_dead_letter, in_words
 from meshq.core.sizes import answer_too_large, less
-from meshq.core.topology import subscription_of
+from meshq.core.topology import BACKSTOP_DELIVERIES, subscription_of
 from meshq.ports import Delivery, Publication, Store, StoreAway
 from meshq.tasks import Tasks, Timers
 from meshq_sidecar.inbound.attempts import Attempts
@@ -49,7 +49,7 @@ LAST_RESULTS = 2.0
 returned."""
 NOT_NOW_SECONDS = 5
 """Seconds that a message waits if it cannot begin now, such as a callback to an app that is not ready."""
-OFTEN = topology.BACKSTOP_DELIVERIES // 2
+OFTEN = BACKSTOP_DELIVERIES // 2
 """Deliveries after which a message is returned as a copy, because before RabbitMQ 4.3 a requeue counts toward the
 broker's limit. The limit of a queue that belongs to others is unknown, so there the threshold is one delivery."""
 
@@ -119,11 +119,8 @@ class DurableMessages(Handling[DurableJob, Decision]):
 
     def on_request(self, consumer: Consumer, delivery: Delivery, request: Request, selector: Selector | None) -> None:
         source = consumer.source
-        request, decode_error = open_envelope(request, source)
-        if source.accepts is not None and not decode_error and not source.accepts(request):
-            self._metrics.count("event_filtered")
-            delivery.ack()
-            return
+        received = request
+        request, decode_error = open_envelope(received, source)
         request = self._as_durable(request)
         if delivery.redelivered:
             self._metrics.count("redelivered")
@@ -131,9 +128,21 @@ class DurableMessages(Handling[DurableJob, Decision]):
                 return
         job = self._job(consumer, delivery, request, selector)
         job.decode_error = decode_error
-        consumer.unstarted[job] = None
-        if job.lanes is None or job.lanes.arrive(request.key, job):
-            self._admit(job)
+        if delivery.redelivered and source.limits_deliveries and (delivery.deliveries or 0) >= BACKSTOP_DELIVERIES:
+            why = f"it was delivered {BACKSTOP_DELIVERIES} times without an outcome"
+            self._bury(job, Bury(dead.DELIVERY_LIMIT, why))
+        elif source.split is not None and (version_queue := source.split.pick(request.headers)):
+            self._metrics.count("event_forwarded")
+            self._copy(
+                job, self._as_durable(received), 0, version_queue
+            )  # each version has its own envelope and filter
+        elif source.accepts is not None and not decode_error and not source.accepts(request):
+            self._metrics.count("event_filtered")
+            delivery.ack()
+        else:
+            consumer.unstarted[job] = None
+            if job.lanes is None or job.lanes.arrive(request.key, job):
+                self._admit(job)
 
     def _as_durable(self, request: Request) -> Request:
         """Make a durable request of a message from a publisher without meshq, who waits for no answer."""
@@ -289,7 +298,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         if job.dropped:
             return
         job.request = job.request._replace(attempt=max(job.request.attempt, begun + 1))
-        if begun < max(topology.BACKSTOP_DELIVERIES, self._policy.retry.attempts):
+        if begun < max(BACKSTOP_DELIVERIES, self._policy.retry.attempts):
             self._wait(job)
         elif not job.consumer.stopping:
             why = f"its instance was lost each time: {begun} attempts have no outcome"
@@ -491,10 +500,10 @@ class DurableMessages(Handling[DurableJob, Decision]):
         else:
             delivery.requeue()
 
-    def _copy(self, job: DurableJob, request: Request, delay: int) -> None:
-        """Send the job to its queue again as `request`, after `delay` seconds."""
+    def _copy(self, job: DurableJob, request: Request, delay: int, queue: str = "") -> None:
+        """Send the job as `request` to `queue`, by default its own, after `delay` seconds."""
         request = request._replace(proved_caller=job.sender.proved_name)
-        self._settler.again(self._move(job), request, delay, job.delivery.reply_to, job.delivery.priority)
+        self._settler.again(self._move(job), request, delay, queue or job.delivery.queue)
 
     def _move(self, job: DurableJob) -> Move:
         job.begin()

@@ -31,6 +31,7 @@ from typing import Any, NamedTuple, cast
 from meshq.core import celery
 from meshq.core.amqp_properties import AmqpProperties
 from meshq.core.errors import Code, Problem
+from meshq.core.event_routing import EventSplit
 from meshq.core.http import Failed, Headers, HttpResponse
 from meshq.core.message import CONTENT_TYPE, DecodeError, Message, NativeMessage, Request, Which, decode, is_id
 from meshq.core.names import OPERATOR, BadName, Version
@@ -75,6 +76,16 @@ class Source(NamedTuple):
     """These messages are tasks of Celery."""
     dead_letters: Existing | None = None
     """Where such clients want their dead letters."""
+    split: EventSplit | None = None
+    """For a subscription whose events are divided among major versions: picks the version for each event."""
+    forwarded_from: str = ""
+    """For a version queue: its subscription queue, which outlives it. Retries and replayed dead letters go there."""
+
+    @property
+    def limits_deliveries(self) -> bool:
+        """Whether the sidecar enforces the delivery limit from the broker's count. Ordered queues count attempts in the
+        store instead (attempts.py)."""
+        return bool(self.reader) and not (self.ordered or self.own_queue)
 
     @property
     def external_queue(self) -> str:

@@ -132,9 +132,9 @@ class Settler:
             asyncio.get_running_loop().call_soon(self._send_results)
         self._results.setdefault(reply_to, []).append((record, move))
 
-    def again(self, move: Move, request: Request, delay: int, reply_to: str, priority: int | None) -> None:
-        """Send the message back to its queue as `request`, after `delay` seconds in the broker."""
-        key = topology.delay_key(delay, move.delivery.queue)
+    def again(self, move: Move, request: Request, delay: int, queue: str) -> None:
+        """Send the message to `queue` as `request`, after `delay` seconds in the broker."""
+        key, reply_to, priority = topology.delay_key(delay, queue), move.delivery.reply_to, move.delivery.priority
         copy = Publication(topology.DELAY, key, encode_request(request), request.id, "retry", reply_to, None, priority)
         self.publish_all(move, copy)
 

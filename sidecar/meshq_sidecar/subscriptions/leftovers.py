@@ -3,20 +3,20 @@ Their queues still collect events, and nobody handles them.
 
 Every instance regularly reports its subscriptions to the registry. A subscription that was not reported for a while is
 removed from the broker if its queue is empty; otherwise an error is logged until it is removed or used again. Only
-ready instances judge the subscriptions of others, so a new version that never becomes ready removes nothing.
+ready instances judge the subscriptions of others, so a new version that never becomes ready removes nothing. Each
+major version removes only its own declarations, and the queues stay while another major version declares them.
 
 An app on the SDK identifies its subscriptions by their events. So events that an earlier release of the app left in a
 subscription with another name or mode go to the present release."""
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from meshq.core import names
 from meshq.core.known_subscriptions import EVERY_SECONDS, UNWANTED_MS, Known
-from meshq.core.subscriptions import Mode, declarations, queues
+from meshq.core.subscriptions import declarations
 from meshq.core.topology import Topology
 from meshq.ports import Broker, BrokerAway, Clock, Registry, RegistryAway
 from meshq.tasks import happens
@@ -43,24 +43,34 @@ class Leftovers:
 
     def __post_init__(self) -> None:
         self._topic = self.subscriptions.topic
-        self._service, self._major = names.parse_topic(self._topic)
+        self._service, self._major = self.subscriptions.service, self.subscriptions.major
         self._said: dict[str, float] = {}
         self._changed = asyncio.Event()
         self._since = self.clock.monotonic()
         """When the app last made or changed a subscription, by the monotonic clock."""
-        self._finishing: dict[str, Known] = {}
-        """Leftover subscriptions whose events this instance's app gets."""
+        self._finishing: dict[str, tuple[Known, float]] = {}
+        """Leftover subscriptions whose events this instance's app gets, and since when (monotonic seconds)."""
 
     def changed(self) -> None:
         self._since = self.clock.monotonic()
         self._changed.set()
 
-    async def ended(self, known: Known) -> None:
-        """The app deleted the subscription. Its waiting events are left over, unless another instance has it."""
+    async def ended(self, known: Known, *, replaced: bool = False) -> None:
+        """The app deleted the subscription, or `replaced` it with one of the same name for other events.
+
+        Its waiting events are left over, unless another instance has it. After a replacement the app still gets them.
+        """
         own, _ = self._queues(known)
-        with suppress(RegistryAway):
-            if not await self.broker.stats(own):
+        if not await self.broker.stats(own):
+            with suppress(RegistryAway):
                 await self.registry.unsubscribed(self._service, known)
+        elif replaced:
+            await self._finish(known)
+
+    async def _finish(self, known: Known) -> None:
+        if known.field not in self._finishing:
+            self._finishing[known.field] = known, self.clock.monotonic()
+            await self.subscriptions.finish(known.subscription)
 
     async def watch(self) -> None:
         while True:
@@ -73,19 +83,23 @@ class Leftovers:
 
     async def look(self) -> None:
         """Raises RegistryAway."""
-        unwanted = await self._unwanted()
-        await self._look_after_finishing({known.field for known in unwanted})
-        for known in unwanted if self.judges() else ():
+        records = await self._report()
+        await self._look_after_finishing({known.field: known for known in records})
+        for known in (each for each in records if each.unwanted) if self.judges() else ():
             waiting = await self._waiting(known)
             replaced = known.by_event and self._app_has_all
             if waiting and replaced:
                 logger.info("the app gets the %d events that wait in %s of an earlier release", waiting, known.field)
-                self._finishing[known.field] = known
-                await self.subscriptions.finish(known.subscription)
+                await self._finish(known)
             elif waiting:
                 self._say(known, waiting)
-            elif waiting == 0 and (replaced or known.idle_ms >= (APP_AGAIN_MS if known.by_app else 0)):
+            elif waiting == 0 and (replaced or not self._may_return(known)):
                 await self._take_off(known)
+
+    def _may_return(self, known: Known) -> bool:
+        """Whether the app may still subscribe again, and would miss events if the subscription were removed now."""
+        is_kept = self.subscriptions.is_declared_by_other_version(known.declaration)
+        return known.by_app and known.idle_ms < APP_AGAIN_MS and not is_kept
 
     @property
     def _app_has_all(self) -> bool:
@@ -93,36 +107,43 @@ class Leftovers:
         settled = 1000 * (self.clock.monotonic() - self._since) >= UNWANTED_MS
         return settled and any(each.by_event for each in self.subscriptions.known())
 
-    async def _look_after_finishing(self, unwanted: set[str]) -> None:
+    async def _look_after_finishing(self, records: Mapping[str, Known]) -> None:
         """Let go of subscriptions that are empty or that an instance has again. The empty ones are removed like any
         other."""
-        for field, known in list(self._finishing.items()):
+        for field, (known, since) in list(self._finishing.items()):
             own, _ = self._queues(known)
-            if field not in unwanted or all(each.ready == 0 for each in await self.broker.stats(own)):
+            record = records.get(field)
+            if (
+                record is None
+                or record.idle_ms < 1000 * (self.clock.monotonic() - since - EVERY_SECONDS / 2)
+                or (record.unwanted and all(each.ready == 0 for each in await self.broker.stats(own)))
+            ):
                 del self._finishing[field]
                 self.subscriptions.let_go(known.subscription)
 
     async def remove(self, name: str) -> int | None:
         """Remove the leftover subscription of this name if it is empty. Returns the number of events that keep it in
         place, or None if there is no such subscription. Raises RegistryAway."""
-        found = [
-            (known, await self._waiting(known)) for known in await self._unwanted() if known.subscription.name == name
-        ]
+        orphans = [known for known in await self._report() if known.unwanted and known.subscription.name == name]
+        found = [(known, await self._waiting(known)) for known in orphans]
         for known, waiting in found:
             if waiting == 0:
                 await self._take_off(known)
         return sum(waiting or 0 for _, waiting in found) if found else None
 
-    async def _unwanted(self) -> list[Known]:
+    async def _report(self) -> list[Known]:
+        """Report this instance's subscriptions, and return all records of its major version."""
         known = await self.registry.subscriptions(self._service, self.subscriptions.known())
-        return [each for each in known if each.unwanted and each.major == self._major]
+        return [each for each in known if each.major == self._major]
 
     def _queues(self, known: Known) -> tuple[list[str], set[str]]:
-        """The subscription's own queues and those that it shares with a subscription of this instance: a subscription
-        that changes its event keeps its queue. The queues of a broadcast ended with their connections."""
-        broadcast = known.subscription.mode is Mode.BROADCAST
-        its = set() if broadcast else set(queues(known.subscription, self._topic, ""))
-        held = {queue for each in self.subscriptions.known() for queue in queues(each.subscription, self._topic, "")}
+        """The queues that only this record uses, and those that it shares with a subscription of this instance, which
+        happens when the mode changes between `shared` and `replay`."""
+        subscriptions = self.subscriptions
+        if subscriptions.is_declared_by_other_version(known.declaration):
+            return [], set()
+        its = set(subscriptions.queues_of(known.declaration))
+        held = {queue for each in subscriptions.known() for queue in subscriptions.queues_of(each.declaration)}
         return sorted(its - held), its & held
 
     async def _waiting(self, known: Known) -> int | None:
@@ -140,7 +161,9 @@ class Leftovers:
         if not await self.registry.unsubscribed(self._service, known):
             return  # another instance does it
         own, shared = self._queues(known)
-        declared = declarations(known.subscription, self._topic, "").bindings
+        if self.subscriptions.is_declared_by_other_version(known.declaration):
+            return
+        declared = declarations(known.subscription, self._service, self._major).bindings
         try:
             for queue in own:
                 await self.broker.delete(queue)

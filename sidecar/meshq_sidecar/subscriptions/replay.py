@@ -4,6 +4,7 @@ share. The copy is needed because a log has no competing consumers.
 The copying instance holds a lease in the store, and renews it; after its death another one takes over within LEASE.
 Each message is read from the log, published to the queue and confirmed; then the store records the position; then the
 log may send more. So nothing is left out whenever an instance dies, and at most a window of messages is copied twice.
+An instance that shuts down gracefully records its exact position, so nothing is copied twice.
 
 The registry also learns how far a log was copied. So the scaling of the service sees that the log has more events, also
 while no instance runs.
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
+from zlib import crc32
 
 from meshq.core import topology
 from meshq.core.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_id
@@ -41,12 +43,18 @@ class Replay(NamedTuple):
     event_topic: str
     """"" for a stream of clients without meshq."""
     start: Start
+    major: int
+    """The major version that declares this `start`."""
 
     @property
     def name(self) -> str:
-        """The key of the replay's lease and offset. If a subscription changes its event or its start, the copy starts
-        over."""
-        return f"replay:{self.queue}:{self.of}:{self.start}"
+        """The key of the replay's lease and offset, which all major versions share."""
+        return f"replay:{self.queue}"
+
+    @property
+    def start_key(self) -> str:
+        """The key of the checksum of this major version's last `start`."""
+        return f"{self.name}:start:{self.major}"
 
     @property
     def of(self) -> str:
@@ -58,12 +66,12 @@ class Replay(NamedTuple):
         return f"began:{self.name}"
 
 
-def replay_of(subscription: Subscription, topic: str) -> Replay:
-    events, queue = subscription.events, topology.subscription_queue(topic, subscription.name)
+def replay_of(subscription: Subscription, queue: str, major: int) -> Replay:
+    events = subscription.events
     if isinstance(events, Existing):
-        return Replay(events.stream, queue, "", subscription.start)
+        return Replay(events.stream, queue, "", subscription.start, major)
     event_topic = events.binding  # the event of a replay has no wildcards, so this is its topic
-    return Replay(topology.log_queue(event_topic), queue, event_topic, subscription.start)
+    return Replay(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)
 
 
 @dataclass(slots=True, eq=False)
@@ -107,6 +115,12 @@ class LogReader:
     def idle(self) -> bool:
         """Whether every message that was read is in the queue and acknowledged."""
         return not self._open
+
+    async def flush(self) -> None:
+        """After `end`: wait for the outcome of every publication that is in flight."""
+        while self._under_way:
+            self._changed.clear()
+            await self._changed.wait()
 
     @property
     def confirmed(self) -> int | None:
@@ -156,6 +170,8 @@ class LogReader:
 
     def _on_fate(self, copied: _Copied, fate: Published) -> None:
         self._under_way -= 1
+        if self.ended:
+            self._changed.set()
         if fate is Published.TOO_LARGE:  # only a message of another publisher comes so near to the limit
             logger.error(
                 "event %s is left out of a replay: it is larger than the broker accepts", copied.publication.message_id
@@ -215,6 +231,8 @@ LOOK_EVERY = 1.0
 assumed to have been read by the next."""
 LETTING_GO = 0.5
 """The most seconds to spend on releasing the lease."""
+FLUSH_TIMEOUT = 2.0
+"""The most seconds to wait for outstanding confirms, and to store the position, before the lease is released."""
 
 NOTHING = -1
 """The stored offset while nothing has been copied. A lower number is a negated time in Unix milliseconds: a copy of the
@@ -242,6 +260,7 @@ class Copier:
         self._leads_until = clock.monotonic()
         self._look = asyncio.Event()
         self._reading: LogReader | None = None
+        """The latest reader of this lease; it may have ended."""
         self.said = "starts"
 
     def on_broker_state(self) -> None:
@@ -264,10 +283,17 @@ class Copier:
                 await self._pause(LOOK_EVERY)
 
     async def let_go(self) -> None:
-        """Let another instance go on at once."""
+        """Let another instance go on at once, after the last message that this one copied."""
         if self._leading:
             with suppress(StoreAway):
+                if self._reading is not None:
+                    await in_time(self._store_position(self._reading), FLUSH_TIMEOUT)
                 await in_time(self._renew(0.1), LETTING_GO)
+
+    async def _store_position(self, reading: LogReader) -> None:
+        await reading.flush()
+        if (last := reading.confirmed) is not None:
+            await self._store.put_offset(self._replay.name, last + 1)
 
     async def forget(self) -> None:
         """Forget the position, so that a new subscription of this name begins at its start. Does nothing if another
@@ -277,11 +303,24 @@ class Copier:
 
     async def _forget(self) -> None:
         if await self._renew(LEASE):
-            await self._store.put_offset(self._replay.name, NOTHING)
-            await self._store.put_offset(self._replay.beginning, NOT_BEGUN)
+            await self._reset()
             with suppress(RegistryAway):
                 await self._tell(self._replay.queue, None)
             await self._renew(0.1)
+
+    async def _reset(self) -> None:
+        await self._store.put_offset(self._replay.name, NOTHING)
+        await self._store.put_offset(self._replay.beginning, NOT_BEGUN)
+
+    async def _reset_if_start_changed(self) -> None:
+        """A major version that changes its start asks for a new replay. Two versions that merely have different starts
+        do not: an upgrade or a rollback must not repeat events."""
+        key, checksum = self._replay.start_key, crc32(str(self._replay.start).encode())
+        stored = await self._store.offset(key)
+        if stored != checksum:
+            if stored is not None:
+                await self._reset()
+            await self._store.put_offset(key, checksum)
 
     @property
     def _leading(self) -> bool:
@@ -307,6 +346,7 @@ class Copier:
 
     async def _read(self) -> None:
         """Read from the stored position on, until the connection or the lease is lost."""
+        self._reading = None
         log = await self._broker.stats([self._replay.log])
         if not log:
             if self._broker.state.consuming:
@@ -319,6 +359,7 @@ class Copier:
             else:
                 self._say("waits for the broker")
             return
+        await self._reset_if_start_changed()
         offset = await self._store.offset(self._replay.name)
         start = self._replay.start if offset is None or offset == NOTHING else _from(offset)
         if start == "next":
@@ -332,7 +373,6 @@ class Copier:
             await self._follow(reading, length)
         finally:
             reading.end()
-            self._reading = None
 
     async def _began(self) -> int:
         """When the replay began, in mesh time in milliseconds; another leader finds the same time. Events that were

@@ -14,9 +14,11 @@ from typing import Any
 import pytest
 
 from meshq.core import topology
+from meshq.core.subscriptions import Mode
 from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, Topology, call_destination
 from meshq.ports import Broker, BrokerAway, BrokerState, Delivery, Peeked, Publication, Published
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
+from tests.support.subscriptions import subscription_topology
 
 EXCHANGES = Topology(exchanges=topology.shared().exchanges)
 EARLY = 0.01
@@ -193,9 +195,9 @@ async def test_a_call_over_its_time_leaves_nothing(backend: BrokerBackend, key: 
 
 @pytest.mark.parametrize("end", ["closed", "cut"])
 async def test_the_next_consumer_takes_over_everything_unsettled_in_order(backend: BrokerBackend, end: str) -> None:
-    topic = f"single-{end}.v1"
-    sender = await connect(backend, topology.subscription(topic, "all", "sensor.read.v1", exclusive=True))
-    queue = topology.subscription_queue(topic, "all")
+    service = f"single-{end}"
+    sender = await connect(backend, subscription_topology(service, "all", "sensor.read.v1", Mode.EXCLUSIVE))
+    queue = topology.subscription_queue(service, "all", "sensor.read.v1")
     first, second = await backend.connect(), await backend.connect()
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     first.subscribe(queue, 4, held)
@@ -216,10 +218,10 @@ async def test_the_next_consumer_takes_over_everything_unsettled_in_order(backen
 
 
 async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_everything(backend: BrokerBackend) -> None:
-    topic = "handover.v1"
-    wanted = topology.subscription(topic, "all", "sensor.read.v1", exclusive=True)
+    service = "handover"
+    wanted = subscription_topology(service, "all", "sensor.read.v1", Mode.EXCLUSIVE)
     first, second = await connect(backend, wanted), await connect(backend, wanted)
-    queue = topology.subscription_queue(topic, "all")
+    queue = topology.subscription_queue(service, "all", "sensor.read.v1")
     held, after = Recorder[Delivery](), Recorder[Delivery]()
     subscription = first.subscribe(queue, 4, held)
     await confirm(second, *(event("sensor.read.v1", body) for body in numbers(0, 10)))
@@ -238,8 +240,8 @@ async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_ever
 
 
 async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend: BrokerBackend) -> None:
-    topic, keys = "keyed.v1", ["a", "b", "c", "d", "e", "f"]
-    sender = await connect(backend, topology.ordered_subscription(topic, "paid", "order.paid.v1"))
+    base, keys = topology.subscription_queue("keyed", "paid", "order.paid.v1"), ["a", "b", "c", "d", "e", "f"]
+    sender = await connect(backend, subscription_topology("keyed", "paid", "order.paid.v1", Mode.ORDERED))
     inbox = Recorder[Delivery]()
 
     def take(delivery: Delivery) -> None:
@@ -247,14 +249,14 @@ async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend
         inbox(delivery)
 
     for partition in range(topology.PARTITIONS):
-        sender.subscribe(topology.partition_queue(topic, "paid", partition), 10, take)
+        sender.subscribe(topology.partition_queue(base, partition), 10, take)
     sent = [(key, b"%s %d" % (key.encode(), n)) for n in range(10) for key in keys]
     await confirm(sender, *(event("order.paid.v1", body, key) for key, body in sent))
     came: dict[str, list[bytes]] = defaultdict(list)
     for delivery in await inbox.count(len(sent)):
         came[delivery.queue].append(delivery.body)
     for key in keys:
-        queue = topology.partition_queue(topic, "paid", topology.partition_of(key))
+        queue = topology.partition_queue(base, topology.partition_of(key))
         mine = [body for body in came[queue] if body.startswith(key.encode())]
         assert mine == [body for other, body in sent if other == key]
 
@@ -264,9 +266,9 @@ async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend
 
 async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(backend: BrokerBackend) -> None:
     patterns = {"exact": "payments.settled.v1", "one": "payments.*.v1", "any": "payments.#.v1"}
-    wanted = [topology.subscription("ledger.v1", name, pattern) for name, pattern in patterns.items()]
+    wanted = [subscription_topology("ledger", name, pattern) for name, pattern in patterns.items()]
     client = await connect(backend, *wanted)
-    inboxes = {name: inbox_of(client, topology.subscription_queue("ledger.v1", name)) for name in patterns}
+    inboxes = {name: inbox_of(client, topology.subscription_queue("ledger", name, patterns[name])) for name in patterns}
     takers = {
         "payments.settled.v1": {"exact", "one", "any"},
         "payments.refunded.v1": {"one", "any"},
@@ -284,9 +286,9 @@ async def test_an_event_goes_to_every_subscription_whose_pattern_takes_it(backen
 
 async def test_a_delayed_event_comes_to_every_subscription_once(backend: BrokerBackend) -> None:
     topic = "order.shipped.v1"
-    wanted = [topology.subscription(service, "shipped", topic) for service in ("mailer.v1", "stats.v1")]
+    wanted = [subscription_topology(service, "shipped", topic) for service in ("mailer", "stats")]
     client = await connect(backend, topology.shared(), *wanted)
-    inboxes = [inbox_of(client, topology.subscription_queue(s, "shipped")) for s in ("mailer.v1", "stats.v1")]
+    inboxes = [inbox_of(client, topology.subscription_queue(s, "shipped", topic)) for s in ("mailer", "stats")]
     lost = inbox_of(client, LOST)
     for body in numbers(0, 3):
         await confirm(client, delayed(1, topology.delayed_event(topology.event_key(topic)), body))
@@ -298,9 +300,9 @@ async def test_a_delayed_event_comes_to_every_subscription_once(backend: BrokerB
 
 async def test_a_retry_comes_back_to_its_own_subscription_only(backend: BrokerBackend) -> None:
     topic = "stock.low.v1"
-    wanted = [topology.subscription("buyer.v1", name, topic) for name in ("first", "second")]
+    wanted = [subscription_topology("buyer", name, topic) for name in ("first", "second")]
     client = await connect(backend, topology.shared(), *wanted)
-    first, second = (topology.subscription_queue("buyer.v1", name) for name in ("first", "second"))
+    first, second = (topology.subscription_queue("buyer", name, topic) for name in ("first", "second"))
     inbox, other = inbox_of(client, first), inbox_of(client, second)
     await confirm(client, delayed(1, first, b"again"))
     await confirm(client, delayed(0, second, b"at once"))
@@ -417,11 +419,9 @@ async def test_a_reader_of_a_log_begins_again_with_its_connection(backend: Broke
 
 async def test_an_event_goes_to_its_log_and_to_its_subscriptions(backend: BrokerBackend) -> None:
     topic, name = "price.both.v1", "both"
-    client = await connect(
-        backend, topology.shared(), topology.log(topic), topology.subscription("shop.v1", name, topic)
-    )
+    client = await connect(backend, topology.shared(), topology.log(topic), subscription_topology("shop", name, topic))
     log = inbox_of(client, topology.log_queue(topic), offset="first")
-    subscription = inbox_of(client, topology.subscription_queue("shop.v1", name))
+    subscription = inbox_of(client, topology.subscription_queue("shop", name, topic))
     later = topology.delayed_event(topology.event_key(topic))
     await confirm(client, event(topic, b"now"), delayed(1, later, b"later"))
     for inbox in (log, subscription):
@@ -513,8 +513,8 @@ def _seen(held: Peeked) -> tuple[list[bytes], int]:
 
 async def test_what_is_withdrawn_is_gone_and_stays_away(backend: BrokerBackend) -> None:
     topic, pattern = "leaver.v1", "user.left.v1"
-    unwanted = topology.subscription(topic, "left", pattern)
-    queue = topology.subscription_queue(topic, "left")
+    unwanted = subscription_topology("leaver", "left", pattern)
+    queue = topology.subscription_queue("leaver", "left", pattern)
     client = await connect(backend, topology.service(topic), unwanted)
     await confirm(client, event(pattern, b"0"))
     subscription = client.subscribe(queue, 10, lambda delivery: delivery.ack())
@@ -535,10 +535,25 @@ async def test_what_is_withdrawn_is_gone_and_stays_away(backend: BrokerBackend) 
     await confirm(client, dead_letter(topic, b"0"), work(topic, b"0"))  # the service's own are still there, bound
 
 
+async def test_forgotten_declaration_stays_on_the_broker_but_is_not_declared_again(backend: BrokerBackend) -> None:
+    pattern = "user.forgotten.v1"
+    declared = subscription_topology("forgetter", "kept", pattern)
+    queue = topology.subscription_queue("forgetter", "kept", pattern)
+    client = await connect(backend, declared)
+
+    client.forget(declared)
+    await confirm(client, event(pattern, b"0"))
+
+    await eventually(partial(ready, client, queue, 1))
+    assert await client.delete(queue) == 1
+    await cut(backend, client)
+    assert await gone(client, queue)
+
+
 async def test_a_queue_with_something_in_it_is_not_deleted(backend: BrokerBackend) -> None:
     topic, pattern = "keeper.v1", "user.kept.v1"
-    unwanted = topology.subscription(topic, "kept", pattern)
-    queue = topology.subscription_queue(topic, "kept")
+    unwanted = subscription_topology("keeper", "kept", pattern)
+    queue = topology.subscription_queue("keeper", "kept", pattern)
     client = await connect(backend, topology.service(topic), unwanted)
     await confirm(client, event(pattern, b"0"))
     await client.withdraw(unwanted)
@@ -549,12 +564,12 @@ async def test_a_queue_with_something_in_it_is_not_deleted(backend: BrokerBacken
 
 async def test_what_two_declarations_want_stays_until_both_are_withdrawn(backend: BrokerBackend) -> None:
     topic, pattern = "twice.v1", "user.twice.v1"
-    one, other = topology.subscription(topic, "one", pattern), topology.subscription(topic, "other", pattern)
+    one, other = (subscription_topology("twice", name, pattern) + topology.dead(topic) for name in ("one", "other"))
     client = await connect(backend, one, other)
     await client.withdraw(one)
-    await eventually(partial(gone, client, topology.subscription_queue(topic, "one")))
+    await eventually(partial(gone, client, topology.subscription_queue("twice", "one", pattern)))
     await confirm(client, event(pattern, b"0"))
-    assert bodies(await inbox_of(client, topology.subscription_queue(topic, "other")).count(1)) == [b"0"]
+    assert bodies(await inbox_of(client, topology.subscription_queue("twice", "other", pattern)).count(1)) == [b"0"]
     assert not await gone(client, topology.dead_queue(topic))
     await client.withdraw(other)
     await eventually(partial(gone, client, topology.dead_queue(topic)))

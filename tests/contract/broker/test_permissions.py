@@ -17,11 +17,13 @@ from pika.adapters.blocking_connection import BlockingChannel, BlockingConnectio
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.core import topology
+from meshq.core.subscriptions import Mode
 from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, REPLIES, RETURN, Topology, delay_key
 from meshq.kube.access import parse
 from meshq.ports import BrokerState, Delivery, Publication, Published
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 from tests.support.servers.rabbitmq import Cluster
+from tests.support.subscriptions import subscription_topology
 from tests.support.users import broker_users
 
 SERVICES: dict[str, Any] = {
@@ -42,6 +44,8 @@ SERVICES: dict[str, Any] = {
 ACCESS_REFUSED = 403
 PAID = "payments.settled.v1"
 OWN, OTHER = "meshq.orders.v1.work", "meshq.ledger.v1.work"
+SUBSCRIBED, OTHERS_SUBSCRIBED = (topology.subscription_queue(each, "paid", PAID) for each in ("orders", "ledger"))
+FORWARDED = topology.version_queue(SUBSCRIBED, 2)
 STARS = "*." * topology.DELAY_LEVELS
 
 
@@ -57,7 +61,7 @@ class RestrictedVhost:
         for wanted in (
             topology.service("ledger.v1", ordered=True),
             topology.results("ledger"),
-            topology.subscription("ledger.v1", "paid", PAID),
+            subscription_topology("ledger", "paid", PAID),
         ):
             declare(ledger, wanted)
         admin = self.channel(cluster.user)
@@ -192,12 +196,13 @@ OWN_PARTS = {
     "another major": topology.service("orders.v2"),
     "results": topology.results("orders"),
     "replies": topology.replies("orders", "a", "1"),
-    "shared": topology.subscription("orders.v1", "paid", PAID),
-    "exclusive": topology.subscription("orders.v1", "one", PAID, exclusive=True),
-    "a pattern": topology.subscription("orders.v1", "all", "payments.*.v1"),
-    "ordered": topology.ordered_subscription("orders.v1", "row", PAID),
+    "shared": subscription_topology("orders", "paid", PAID),
+    "exclusive": subscription_topology("orders", "one", PAID, Mode.EXCLUSIVE),
+    "a pattern": subscription_topology("orders", "all", "payments.*.v1"),
+    "ordered": subscription_topology("orders", "row", PAID, Mode.ORDERED),
     "broadcast": topology.broadcast_subscription("orders.v1", "cast", PAID, "a"),
-    "replay": topology.replay_subscription("orders.v1", "again"),
+    "replay": subscription_topology("orders", "again", PAID, Mode.REPLAY),
+    "a version queue": topology.subscription(FORWARDED),
     "its log": topology.log("orders.placed.v1"),
 }
 
@@ -209,8 +214,10 @@ OPEN: dict[str, Try] = {
     "consume its results": consumes("meshq.orders.results"),
     "read the log of an event it may subscribe to": consumes(f"meshq.log.{PAID}"),
     "purge its queue": purges(OWN),
-    "unbind its queue": unbinds("meshq.orders.v1.on.all", EVENTS, "payments.*.v1.*"),
-    "delete its queue": deletes("meshq.orders.v1.on.again"),
+    "unbind its queue": unbinds(
+        topology.subscription_queue("orders", "all", "payments.*.v1"), EVENTS, "payments.*.v1.*"
+    ),
+    "delete its queue": deletes(topology.subscription_queue("orders", "again", PAID)),
     "call whom it may": publishes(CALLS, "billing.v1.call"),
     "send whom it may work": publishes(CALLS, "billing.v2.work"),
     "send whom it may work with a key": publishes(CALLS, "billing.v1.key.3"),
@@ -222,7 +229,8 @@ OPEN: dict[str, Try] = {
     "answer itself": publishes(REPLIES, "orders.results"),
     "bury its dead": publishes(DEAD, "meshq.orders.v1.dead"),
     "retry its work": delayed(OWN, 5),
-    "retry what it subscribed to": delayed("meshq.orders.v1.on.paid", 5),
+    "retry what it subscribed to": delayed(SUBSCRIBED, 5),
+    "forward an event to another major version": delayed(FORWARDED),
     "delay work for whom it may call": delayed("meshq.billing.v1.work", 3600),
     "delay work with a key for whom it may call": delayed("meshq.billing.v1.key.0", 3600),
     "delay its event": delayed("event.orders.placed.v1.0", 3600),
@@ -280,7 +288,7 @@ CLOSED: dict[str, Try] = {
     "bind a log to more": binds(f"meshq.log.{PAID}", EVENTS, "#"),
     "bind its log to another event": binds("meshq.log.orders.placed.v1", EVENTS, "ledger.booked.v1.*"),
     "unbind another's queue": unbinds(OTHER, CALLS, "ledger.v1.work"),
-    "unbind another's subscription": unbinds("meshq.ledger.v1.on.paid", EVENTS, f"{PAID}.*"),
+    "unbind another's subscription": unbinds(OTHERS_SUBSCRIBED, EVENTS, f"{PAID}.*"),
     "bind the exchanges to each other": binds_exchange(EVENTS, CALLS, "#"),
     "bind an inner exchange": binds_exchange("meshq.delay.3", EVENTS, "#"),
     # reading
@@ -289,7 +297,7 @@ CLOSED: dict[str, Try] = {
     "consume another's calls": consumes("meshq.ledger.v1.call"),
     "consume another's dead letters": consumes("meshq.ledger.v1.dead"),
     "consume another's results": consumes("meshq.ledger.results"),
-    "consume another's subscription": consumes("meshq.ledger.v1.on.paid"),
+    "consume another's subscription": consumes(OTHERS_SUBSCRIBED),
     "consume the queue of whom it may call": consumes("meshq.billing.v1.work"),
     "consume the lost": consumes(LOST),
     "consume a delay level": consumes("meshq.delay.3"),
@@ -307,7 +315,8 @@ CLOSED: dict[str, Try] = {
     "bury in another's name": publishes(DEAD, "meshq.ledger.v1.dead"),
     "bury in the name of whom it may call": publishes(DEAD, "meshq.billing.v1.dead"),
     "delay work for whom it may not call": delayed(OTHER, 1),
-    "delay past a subscription's event": delayed("meshq.ledger.v1.on.paid", 1),
+    "delay past a subscription's event": delayed(OTHERS_SUBSCRIBED, 1),
+    "forward an event to another's version queue": delayed(topology.version_queue(OTHERS_SUBSCRIBED, 2)),
     "delay a dead letter": delayed("meshq.billing.v1.dead", 1),
     "delay a result": delayed("meshq.billing.results", 1),
     "delay an event that is not its": delayed(f"event.{PAID}.0", 1),
@@ -522,7 +531,8 @@ async def test_all_the_durable_traffic_of_a_service_works_with_its_own_rights(
         "meshq.orders.v1.key.3",
         "meshq.orders.results",
         "meshq.orders.v1.dead",
-        "meshq.orders.v1.on.paid",
+        SUBSCRIBED,
+        FORWARDED,
     ):
         orders.subscribe(name, 10, inbox)
     mine = [
@@ -531,7 +541,8 @@ async def test_all_the_durable_traffic_of_a_service_works_with_its_own_rights(
         Publication(REPLIES, "orders.results", b"result", "m3", "result"),
         Publication(DEAD, "meshq.orders.v1.dead", b"dead", "m4", "dead"),
         Publication(DELAY, delay_key(1, OWN), b"retry", "m5", "retry"),
-        Publication(DELAY, delay_key(1, "meshq.orders.v1.on.paid"), b"event retry", "m6", "retry"),
+        Publication(DELAY, delay_key(1, SUBSCRIBED), b"event retry", "m6", "retry"),
+        Publication(DELAY, delay_key(0, FORWARDED), b"forwarded", "m7", "retry"),
     ]
     assert await published(orders, *mine) == [Published.CONFIRMED] * len(mine)
     bodies = {publication.body for publication in mine}

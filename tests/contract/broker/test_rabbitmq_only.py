@@ -18,6 +18,7 @@ from meshq.ports import BrokerState, Delivery, Peeked, Priorities, Publication, 
 from scripts import gen_definitions as definitions
 from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, published, queue
 from tests.support.servers.rabbitmq import Cluster
+from tests.support.subscriptions import subscription_topology
 
 ORDERS = "meshq.orders.v1.work"
 OWN_ONLY = (r"^meshq\.orders\.", r"^meshq\.(orders\.|(calls|events|replies|dead|delay)$)", r"^meshq\.(orders\.|(calls|events|replies|dead|return)$)")  # fmt: skip
@@ -377,7 +378,7 @@ async def test_what_another_declaration_wants_stays(rabbit: Rabbit) -> None:
     client = await rabbit.connect()
     await client.declare(shared())
     await client.declare(topology.service("orders.v1"))
-    subscription = topology.subscription("orders.v1", "paid", "payments.paid.v1")
+    subscription = subscription_topology("orders", "paid", "payments.paid.v1") + topology.dead("orders.v1")
     await client.declare(subscription)
     await client.withdraw(subscription)
     assert rabbit.inventory() == names(shared() + topology.service("orders.v1"))

@@ -184,9 +184,10 @@ async def test_replay_keeps_the_authenticated_caller_only_within_its_service(har
 
 @all_brokers
 async def test_dead_letter_without_a_destination_queue_is_kept(harness: Harness) -> None:
-    await start_orders(harness, letter(1, queue="meshq.orders.v1.on.gone", event="payments.settled.v1"), letter(2))
+    gone = topology.subscription_queue("orders", "gone", "payments.settled.v1")
+    await start_orders(harness, letter(1, queue=gone, event="payments.settled.v1"), letter(2))
 
-    for number, options, queue in ((1, {}, "meshq.orders.v1.on.gone"), (2, {"to": "orders@7"}, "meshq.orders.v7.work")):
+    for number, options, queue in ((1, {}, gone), (2, {"to": "orders@7"}, "meshq.orders.v7.work")):
         (item,) = (await change(harness, "replay", ids=[hex_id(number)], **options))["letters"]
         assert (item["outcome"], queue in item["detail"]) == ("kept", True)
     unknown = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True, "to": "nobody"})

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core import topology
 from meshq.ports import Published
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
 from tests.contract.delivery.helpers import (
@@ -24,7 +25,7 @@ from tests.contract.delivery.helpers import (
 )
 from tests.support.harness import AppRequest, Harness, Pod, Response
 
-QUEUE = "meshq.shop.v1.on.settled"
+QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 

@@ -36,6 +36,7 @@ from tests.support.amqp_fields import FIELDS, nested_arrays, sized, with_headers
 from tests.support.harness import AppRequest, Harness, Pod
 
 QUORUM = {"x-queue-type": "quorum"}
+OWN_QUEUE = topology.subscription_queue("billing", "invoices", "queue invoices")
 URL = "/v1/subscriptions/invoices"
 
 
@@ -302,7 +303,7 @@ async def test_pauses_lose_no_message_of_a_queue_with_a_low_delivery_limit(
     running = await billing.app.next_requests(3)  # the initial concurrency limit; the fourth waits in the sidecar
 
     def queued() -> int:
-        return external.depth() + external.depth("meshq.billing.v1.on.invoices")
+        return external.depth() + external.depth(OWN_QUEUE)
 
     for _ in range(5):
         await harness.until(lambda: queued() == 0)
@@ -438,19 +439,18 @@ async def test_existing_queue_is_reported_for_autoscaling(harness: Harness) -> N
 
 async def test_orphaned_subscription_leaves_the_external_queue_alone(harness: Harness) -> None:
     await declare_embedded_queue(harness)
-    own_queue = "meshq.billing.v1.on.invoices"
     old = await start_billing(harness)
     await old.api(f"PUT {URL}", json=source(path="/.meshq/on/invoices"))
     await harness.settle()
     await old.kill()
-    for queue in ("invoices", own_queue):
+    for queue in ("invoices", OWN_QUEUE):
         await harness.publish_raw(Publication("", queue, queue.encode(), "m1", "event", plain={}), "shop")
     new = await start_billing(harness)
 
     await new.api("PUT /v1/subscriptions/paid", json={"event": "paid", "path": "/.meshq/on/paid"})
     await asyncio.sleep(60)
 
-    assert not await has_queue(harness, own_queue)
+    assert not await has_queue(harness, OWN_QUEUE)
     assert await harness.depth("invoices") == (1, 0)
 
 

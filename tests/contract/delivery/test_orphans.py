@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from meshq.core import topology
 from meshq.ports import BrokerAway, QueueStats
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
@@ -23,7 +24,7 @@ from tests.contract.delivery.helpers import (
 from tests.support.harness import Harness, Pod
 
 URL = "/v1/subscriptions/settled"
-QUEUE = "meshq.shop.v1.on.settled"
+QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
 ORPHANED = 41
 """Seconds: a subscription is an orphan 30 s after its last report, and sidecars check every 10 s."""
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core import topology
 from meshq_sidecar.subscriptions import subscriptions
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
@@ -22,7 +23,7 @@ from tests.contract.delivery.helpers import (
 from tests.support.harness import Harness
 
 URL = "/v1/subscriptions/settled"
-QUEUE = "meshq.shop.v1.on.settled"
+QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
 
 
 @all_brokers
@@ -51,7 +52,7 @@ async def test_repeated_put_changes_nothing(harness: Harness) -> None:
 
 
 @all_brokers
-async def test_changed_subscription_keeps_its_queue_and_gets_only_the_new_event(harness: Harness) -> None:
+async def test_changed_subscription_keeps_its_queued_events_and_gets_only_the_new_event(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription())
     await pause(shop)
     await publish_numbers(shop, [1])
@@ -63,13 +64,18 @@ async def test_changed_subscription_keeps_its_queue_and_gets_only_the_new_event(
     await shop.publish("payments.refunded", body=b"2")
     await resume(shop)
     assert await received_numbers(harness, 2, shop) == [1, 2]
-    assert {request.target for request in shop.app.requests} == {"/refunded"}
+    assert {request.body: request.target for request in shop.app.requests} == {b"1": "/settled", b"2": "/refunded"}
 
 
 @all_brokers
 @pytest.mark.parametrize(
     ("mode", "queue"),
-    [("shared", QUEUE), ("exclusive", QUEUE), ("ordered", f"{QUEUE}.k7"), ("broadcast", f"{QUEUE}.shop-1")],
+    [
+        ("shared", QUEUE),
+        ("exclusive", QUEUE),
+        ("ordered", f"{QUEUE}.k7"),
+        ("broadcast", "meshq.shop.v1.on.settled.shop-1"),
+    ],
 )
 async def test_deleted_subscription_is_removed_from_the_broker(harness: Harness, mode: str, queue: str) -> None:
     shop = await start_subscriber(harness, subscription("other", event="a.b"))

@@ -35,6 +35,7 @@ from meshq.ports import (
     RequestRecord,
     StoreAway,
 )
+from meshq_sidecar.subscriptions.replay import replay_of
 from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, PROMPTLY, SECOND, TTL_MS, instance, only
 from tests.contract.registry.redis_backends import RegistryOn
 from tests.contract.store.backends import LONG, PATIENCE
@@ -81,6 +82,7 @@ def users(request: pytest.FixtureRequest) -> Iterator[ServiceUsers]:
 
 
 PAID = Known(2, parse_short("paid:payments.settled=/on/paid"), by_app=False)
+(PAID_QUEUE,) = PAID.declaration.queues("orders")
 
 
 async def test_a_service_needs_no_more(users: ServiceUsers) -> None:
@@ -103,8 +105,10 @@ async def test_a_service_needs_no_more(users: ServiceUsers) -> None:
             assert [each.report for each in await control.reports()] == [Report(slots=2)]
             await registry.subscriptions("orders", [PAID])
             assert [each.subscription for each in await control.subscriptions("orders")] == [PAID.subscription]
+            assert (await callers.snapshot()).services["orders"].subscriptions == (PAID.declaration,)
             assert await registry.unsubscribed("orders", PAID)
-            await registry.keep_copied("orders", "meshq.orders.v2.on.paid", {"meshq.log.paid.v1": 7})
+            assert (await callers.snapshot()).services["orders"].subscriptions == ()
+            await registry.keep_copied("orders", PAID_QUEUE, {"meshq.log.paid.v1": 7})
             assert len(await control.reports()) == 2
             await control.announce(Announced.ANSWERS, ["[1]"])
             assert (await control.announced(Announced.ANSWERS, BEGINNING, 0))[1] == ("[1]",)
@@ -128,9 +132,9 @@ async def test_a_service_needs_no_more(users: ServiceUsers) -> None:
             assert await store.start("orders", ["r2"]) == [False]
             await callers_store.completed("shop", "r", "orders", b"result", 200)
             assert await callers_store.request("shop", "r") == RequestRecord(b"result", "orders")
-            replay = "replay:meshq.orders.v2.on.paid:payments.settled.v1:first"
-            assert await store.lead(replay, "a", LONG)
-            for name in (replay, f"began:{replay}", "attempts:meshq.orders.v2.key.3:id"):
+            replay = replay_of(PAID.subscription, PAID_QUEUE, 2)
+            assert await store.lead(replay.name, "a", LONG)
+            for name in (replay.name, replay.beginning, replay.start_key, "attempts:meshq.orders.v2.key.3:id"):
                 await store.put_offset(name, 7)
                 assert await store.offset(name) == 7
             assert await store.spend("orders", {"ann": LONG}) == {"ann": LONG}

@@ -5,6 +5,7 @@ import logging
 
 import pytest
 
+from meshq.core import topology
 from meshq.core.instances import Load, State
 from meshq.core.reports import Calls, Report, Reported, Unready, Work
 from meshq.ports import BEGINNING, Announced, Registry
@@ -128,7 +129,10 @@ async def test_reports_go_with_the_registrys_data(registries: RegistryBackend) -
 
 async def test_how_far_a_replay_is_stays_known_when_nobody_is_there(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    queue, copied = "meshq.orders.v2.on.paid", {"meshq.log.payments.settled.v1": 7}
+    queue, copied = (
+        topology.subscription_queue("orders", "paid", "payments.settled.v1"),
+        {"meshq.log.payments.settled.v1": 7},
+    )
     generation = await registry.register(instance(ttl_ms=LONG_MS))
     await registry.keep_copied("orders", queue, {"meshq.log.payments.settled.v1": -1})
     await registry.keep_copied("orders", queue, copied)

@@ -1,5 +1,6 @@
 """What a registry keeps of versions, over every one there is: route policies, who calls which major, retiring one."""
 
+import asyncio
 from types import MappingProxyType
 
 import pytest
@@ -9,7 +10,18 @@ from meshq.core.instances import Current, Load, State
 from meshq.core.known_subscriptions import Known
 from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
 from meshq.core.subscription_parsing import parse
-from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, STEP, TTL_MS, RegistryBackend, instance, majors, only
+from tests.contract.registry.backends import (
+    DOWN_WITHIN,
+    LONG_MS,
+    PROMPTLY,
+    STEP,
+    TTL_MS,
+    RegistryBackend,
+    instance,
+    majors,
+    only,
+    waiting,
+)
 
 WHOLE = Policy(
     "orders",
@@ -146,6 +158,47 @@ async def test_subscriptions_are_known_by_when_an_instance_last_had_them(registr
     assert await other.subscriptions("billing") == []
     of_both = await other.subscriptions_of(["billing", "orders"])
     assert [[each.subscription.name for each in known] for known in of_both] == [[], ["b"]]
+
+
+async def test_adding_or_removing_a_declaration_is_a_visible_change(registries: RegistryBackend) -> None:
+    owner, reader = await registries.connect(), await registries.connect()
+    await owner.register(instance(ttl_ms=LONG_MS))
+    old = Known(1, parse({"events": "payments.*", "path": "/x", "mode": "ordered"}, "a"), False)
+    new = Known(2, parse({"from": {"exchange": "shop", "key": "order.#"}, "path": "/x"}, "b"), False)
+
+    for change, expected in (
+        (lambda: owner.subscriptions("orders", [new, old]), (old.declaration, new.declaration)),
+        (lambda: owner.unsubscribed("orders", old), (new.declaration,)),
+    ):
+        before = await reader.snapshot()
+        watch = await waiting(reader.changed(before.revision, 90))
+        async with asyncio.timeout(PROMPTLY):
+            await change()
+            assert await watch > before.revision
+        assert (await reader.snapshot()).services["orders"].subscriptions == expected
+
+
+async def test_repeated_report_of_a_subscription_is_no_visible_change(registries: RegistryBackend) -> None:
+    registry = await registries.connect()
+    await registry.register(instance(ttl_ms=LONG_MS))
+    known = Known(1, parse({"event": "payments.settled", "path": "/x"}, "a"), False)
+    await registry.subscriptions("orders", [known])
+    before = await registry.snapshot()
+
+    await registry.subscriptions("orders", [known._replace(by_app=True)])
+    await registry.unsubscribed("orders", known._replace(major=2))
+
+    assert await registry.changed(before.revision, 0) == before.revision
+
+
+async def test_declarations_outlast_the_instances_of_their_version(registries: RegistryBackend) -> None:
+    registry = await registries.connect()
+    known = Known(1, parse({"event": "payments.settled", "path": "/x"}, "a"), False)
+    await registry.subscriptions("orders", [known])  # a sidecar may report before it registers
+    generation = await registry.register(instance(version="1.0.0", ttl_ms=LONG_MS))
+    await registry.deregister("orders", "a", generation)
+
+    assert (await (await registries.connect()).snapshot()).services["orders"].subscriptions == (known.declaration,)
 
 
 # --- retiring -------------------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from meshq.core.instances import Commands, Current, Instance, Load, Pause, Servi
 from meshq.core.names import parse_version
 from meshq.core.picture_format import KeptPicture, decode_picture, encode_picture
 from meshq.core.policy_parsing import parse_policy
+from meshq.core.subscriptions import Declaration, Mode
 
 URL = "redis://:secret@h:6379/0"
 ORDERS = ServiceRecord(
@@ -25,6 +26,7 @@ ORDERS = ServiceRecord(
         Instance("orders", "o-2", parse_version("1.0.0"), (1,), State.READY),
     ),
     Current(1_700_000_000_000, 2, "orders-v2", asleep=True),
+    (Declaration(1, "paid", Mode.ORDERED, "payments.*.v1"), Declaration(2, "invoices", Mode.SHARED, "queue a b")),
 )  # fmt: skip
 POLICY = parse_policy("orders", {"weights": {"1": 90, "2": 10}, "fallback": ["1"], "timeout": "10s"})
 PICTURE = Snapshot(9, {"orders": ORDERS, "batch": ServiceRecord("batch", {})}, policies={"orders": POLICY}, epoch="e")

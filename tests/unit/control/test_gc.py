@@ -15,6 +15,7 @@ from tests.support.control import (
     register,
 )
 from tests.support.harness import Harness
+from tests.support.subscriptions import subscription_topology
 
 GONE = ["meshq.billing.results", *(f"meshq.billing.v1.{kind}" for kind in ("call", "dead", "work"))]
 
@@ -72,9 +73,9 @@ async def test_nothing_goes_where_the_registry_does_not_know_who_runs(harness: H
 
 async def test_a_subscription_goes_only_by_force(harness: Harness) -> None:
     """Its service may sleep, and a registry that lost everything does not know that."""
-    queue = "meshq.billing.v1.on.settled"
+    queue = topology.subscription_queue("billing", "settled", "payments.settled.v1")
     await register(harness, "orders", "host-a")
-    settled = topology.subscription("billing.v1", "settled", "payments.settled.v1")
+    settled = subscription_topology("billing", "settled", "payments.settled.v1")
     await declare(harness, topology.shared() + topology.service("billing.v1") + settled)
     done = await harness.cli("gc")
     assert (done.code, "--force deletes it" in done.out) == (0, True)
@@ -84,6 +85,17 @@ async def test_a_subscription_goes_only_by_force(harness: Harness) -> None:
     assert await existing_queues(harness, queue) == [queue]
     await harness.cli("gc", "--force")
     assert await existing_queues(harness, queue) == []
+
+
+async def test_only_the_version_queue_of_an_unknown_version_is_garbage(harness: Harness) -> None:
+    await register(harness, "orders", "host-a", "2.0.0")
+    queue = topology.subscription_queue("orders", "settled", "payments.settled.v1")
+    retired, current = (topology.version_queue(queue, major) for major in (1, 2))
+    await declare(harness, sum(map(topology.subscription, (queue, retired, current)), topology.shared()))
+
+    assert (await harness.cli("gc", "--force")).code == 0
+
+    assert await existing_queues(harness, queue, retired, current) == [queue, current]
 
 
 async def test_at_a_terminal_the_question_is_no_part_of_the_json(

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from meshq.control.migration import of_queue, of_share, settings, shares
+from meshq.core import topology
 from meshq.core.findings import Health
 from meshq.core.subscription_parsing import parse
 
@@ -94,7 +95,8 @@ def test_who_takes_how_much_and_how_much_of_it_fails() -> None:
         consumer("sidecar", "meshq"),
         **rates("invoices", ack=4.0, deliver_no_ack=4.0, redeliver=0.5),
     )
-    own = ("meshq.billing.v1.on.invoices", "meshq.billing.v1.dead", "meshq.orders.v1.dead")
+    retries = topology.subscription_queue("billing", "invoices", "queue invoices")
+    own = (retries, topology.version_queue(retries, 2), "meshq.billing.v1.dead", "meshq.orders.v1.dead")
     listed = [*(rates(name, publish=0.25) for name in own), {"name": "invoices"}]
     channels = [rates("old 1", ack=100.0), rates("sidecar", ack=2.0)]
     old, sidecars = shares(found, listed, channels, {})

@@ -11,6 +11,7 @@ from meshq.control.overview import live, problems
 from meshq.control.overview.rates import Flow, Rates, Throughput
 from meshq.control.overview.state import changes, overview, topics
 from meshq.control.overview.viewer import Viewer
+from meshq.core import topology
 from meshq.core.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
 from meshq.core.reports import Calls, Report, Reported, Unready, Work
@@ -129,13 +130,13 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
             "look at the app's log",
         ),
         (
-            [_queue("meshq.shop.v1.on.placed", "event", 1, consumers=0)],
+            [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)],
             {},
             "1 event waits for the subscription placed of shop v1, which no instance uses.",
             "`meshq subscriptions remove shop placed`",
         ),
         (
-            [_queue("meshq.shop.v1.on.placed", "event", 2, consumers=0)],
+            [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 2, consumers=0)],
             {"states": {"unhealthy": 1}},
             "2 events wait for the subscription placed of shop v1, which no instance can take now.",
             "look at the app's log",

@@ -12,6 +12,7 @@ from meshq.control.pictures import CurrentPicture
 from meshq.control.retiring import LEFT, UNKNOWN, Retirement, Retiring, ServiceMajor, of_queues
 from meshq.core import topology
 from meshq.core.instances import Load, State
+from meshq.core.subscription_parsing import parse_short
 from meshq.core.topology import Topology
 from meshq.ports import Broker, BrokerState, QueueStats
 from tests.support.control import (
@@ -21,12 +22,16 @@ from tests.support.control import (
     get_service,
     publish,
     register,
+    subscribe,
 )
 from tests.support.harness import Harness
 from tests.support.registries import EmbeddedRegistryHub
 
 OLD, NEW = "orders.v1", "orders.v2"
 QUEUES = ["meshq.orders.v1.call", "meshq.orders.v1.work", "meshq.orders.v1.dead"]
+SETTLED = parse_short("settled:payments.settled=/x")
+SETTLED_QUEUE = topology.subscription_queue("orders", "settled", SETTLED.source)
+VERSION_QUEUES = [topology.version_queue(SETTLED_QUEUE, major) for major in (1, 2)]
 
 
 async def ended(harness: Harness) -> None:
@@ -95,14 +100,39 @@ async def test_while_dead_letters_lie_there(harness: Harness) -> None:
 
 async def test_while_it_has_a_subscription(harness: Harness) -> None:
     await ended(harness)
-    await declare(harness, topology.subscription(OLD, "settled", "payments.settled.v1"))
-    await declare(harness, topology.ordered_subscription(OLD, "by-key", "payments.settled.v1"))
+    await subscribe(harness, "orders", SETTLED, 1)
+    await subscribe(harness, "orders", parse_short("by-key:payments.settled=/x:ordered"), 1)
     await refused(harness, ("subscriptions", "by-key", True), ("subscriptions", "settled", True))
     await publish(harness, topology.event_key("payments.settled.v1"), topology.EVENTS)
     answer = (await harness.control("GET /v1/retire/orders@1")).json()
     kept = {(each["kind"], each["name"]): each["forcible"] for each in answer["reasons"]}
-    assert kept["messages", "meshq.orders.v1.on.settled"] is False
+    assert kept["messages", SETTLED_QUEUE] is False
     assert kept["subscriptions", "settled"] is False
+
+
+async def test_subscription_that_another_version_declares_keeps_its_queue_and_events(harness: Harness) -> None:
+    await ended(harness)
+    await subscribe(harness, "orders", SETTLED, 1, 2)
+    await publish(harness, topology.event_key(SETTLED.source), topology.EVENTS)
+    (await harness.broker_client()).subscribe(VERSION_QUEUES[1], 1, lambda _: None)
+
+    assert (await harness.cli("retire", "orders@1")).code == 0
+
+    assert await existing_queues(harness, SETTLED_QUEUE, *VERSION_QUEUES) == [SETTLED_QUEUE, VERSION_QUEUES[1]]
+    await publish(harness, topology.event_key(SETTLED.source), topology.EVENTS)
+    assert await harness.depth(SETTLED_QUEUE) == (2, 0)
+    (row,) = (await harness.control("GET /v1/subscriptions")).json()
+    assert row["versions"] == [{"major": 2, "share": 1}]
+
+
+@pytest.mark.parametrize("queue", VERSION_QUEUES, ids=["retired", "remaining"])
+async def test_forwarded_events_prevent_retirement(harness: Harness, queue: str) -> None:
+    """A service with a single major version consumes no version queue."""
+    await ended(harness)
+    await subscribe(harness, "orders", SETTLED, 1, 2)
+    await publish(harness, topology.delay_key(0, queue), topology.DELAY)
+
+    await refused(harness, ("messages", queue, False))
 
 
 async def test_while_the_route_policy_sends_calls_to_it(harness: Harness) -> None:
@@ -142,12 +172,13 @@ async def test_done(harness: Harness) -> None:
 async def test_force_passes_over_what_loses_nothing(harness: Harness) -> None:
     await ended(harness)
     await harness.registry.called("checkout", [OLD])
-    await declare(harness, topology.subscription(OLD, "settled", "payments.settled.v1"))
+    await subscribe(harness, "orders", SETTLED, 1)
     await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 10, "2": 90}})
     assert (await harness.cli("retire", "orders@1", "--force", "--dry-run")).code == 0
     ran = await harness.cli("retire", "orders@1", "--force")
     assert ran.code == 0
-    assert await existing_queues(harness, *QUEUES, "meshq.orders.v1.on.settled") == []
+    assert await existing_queues(harness, *QUEUES, SETTLED_QUEUE) == []
+    assert (await harness.control("GET /v1/subscriptions")).json() == []
     assert set((await get_service(harness, "orders")).majors) == {2}
 
 
@@ -158,6 +189,16 @@ async def test_the_last_version_takes_the_service_with_it(harness: Harness) -> N
     assert (await harness.cli("retire", "orders@1")).code == 0
     assert "orders" not in (await harness.registry.snapshot()).services
     assert await existing_queues(harness, "meshq.orders.results") == []
+
+
+async def test_last_version_is_retired_with_subscription_queues_that_the_registry_lost(harness: Harness) -> None:
+    await harness.registry.deregister("orders", "host-a", await register(harness, "orders", "host-a"))
+    await declare(harness, topology.shared() + topology.service(OLD) + topology.subscription(SETTLED_QUEUE))
+    await refused(harness, ("subscriptions", "settled", True))
+
+    assert (await harness.cli("retire", "orders@1", "--force")).code == 0
+
+    assert await existing_queues(harness, SETTLED_QUEUE) == []
 
 
 async def test_what_the_registry_forgot_and_the_broker_has(harness: Harness) -> None:

@@ -1,19 +1,22 @@
 """Who gets which event, as an operator sees it, and subscriptions taken off that nobody consumes."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from meshq.core import topology
 from meshq.core.instances import State
-from meshq.core.known_subscriptions import Known
 from meshq.core.subscription_parsing import parse_short
+from meshq.core.subscriptions import Mode, Subscription
 from tests.support.control import (
     declare,
     publish,
     register,
+    subscribe,
 )
 from tests.support.harness import Harness
+from tests.support.subscriptions import subscription_topology
 
 SETTLED = parse_short("settled:payments.settled@1=/on/settled")
 PAID = parse_short("paid:payments.settled@1=/on/paid")
@@ -23,12 +26,10 @@ EVENT = "payments.settled.v1"
 async def renamed(harness: Harness) -> None:
     """`settled` is now `paid`, and two events came since."""
     await register(harness, "orders", "a")
-    await harness.registry.subscriptions("orders", [Known(1, each, False) for each in (SETTLED, PAID)])
-    await declare(harness, topology.shared())
     for each in (SETTLED, PAID):
-        await declare(harness, topology.subscription("orders.v1", each.name, EVENT))
+        await subscribe(harness, "orders", each, 1)
     (await harness.broker_client()).subscribe(
-        topology.subscription_queue("orders.v1", "paid"), 9, lambda delivery: delivery.ack()
+        topology.subscription_queue("orders", "paid", EVENT), 9, lambda delivery: delivery.ack()
     )
     for _ in range(2):
         await publish(harness, f"{EVENT}.0", topology.EVENTS)
@@ -43,7 +44,7 @@ async def test_what_nobody_consumes_stands_out_and_is_removed(harness: Harness, 
     rows = (await harness.control("GET /v1/subscriptions")).json()
     of_paid = {
         "service": "orders", "topic": "orders.v1", "name": "paid", "event": "payments.settled@1", "mode": "shared",
-        "path": "/on/paid", "ready": 0, "consumers": 1, "state": "active",
+        "path": "/on/paid", "ready": 0, "consumers": 1, "state": "active", "versions": [{"major": 1, "share": 1}],
     }  # fmt: skip
     of_settled = {"name": "settled", "path": "/on/settled", "ready": 2, "consumers": 0, "state": "abandoned"}
     assert rows == [of_paid, of_paid | of_settled]
@@ -61,10 +62,8 @@ async def test_what_nobody_consumes_stands_out_and_is_removed(harness: Harness, 
 
 async def test_what_an_instance_has_that_takes_nothing_now_waits_for_it(harness: Harness) -> None:
     await register(harness, "orders", "a", state=State.UNHEALTHY)
-    await harness.registry.subscriptions("orders", [Known(1, SETTLED, False)])
-    await declare(harness, topology.shared())
-    await declare(harness, topology.subscription("orders.v1", "settled", EVENT))
-    await declare(harness, topology.subscription("billing.v1", "old", EVENT))
+    await subscribe(harness, "orders", SETTLED, 1)
+    await declare(harness, subscription_topology("billing", "old", EVENT))
     rows = (await harness.control("GET /v1/subscriptions")).json()
     assert [(row["name"], row["event"], row["state"]) for row in rows] == [
         ("settled", "payments.settled@1", "waiting"),
@@ -73,3 +72,60 @@ async def test_what_an_instance_has_that_takes_nothing_now_waits_for_it(harness:
     assert (await harness.control("DELETE /v1/subscriptions/orders/settled")).status == 409
     assert (await harness.control("DELETE /v1/subscriptions/billing/old")).status == 200
     assert (await harness.control("DELETE /v1/subscriptions/orders/settled", csrf=False)).status == 403
+
+
+async def split(harness: Harness, subscription: Subscription) -> None:
+    """Give v1 three quarters of the events, and v2 the rest."""
+    await register(harness, "orders", "a", "1.0.0")
+    await register(harness, "orders", "b", "2.0.0")
+    await subscribe(harness, "orders", subscription, 1, 2)
+    assert (await harness.control("PUT /v1/routes/orders", json={"weights": {"1": 75, "2": 25}})).status == 200
+
+
+@pytest.mark.parametrize(
+    ("mode", "shares", "shown"),
+    [
+        ("shared", [0.75, 0.25], "v1 75%, v2 25%"),
+        ("ordered", [0.75, 0.25], "v1 75%, v2 25%"),
+        ("exclusive", [1, 0], "v1 100%, v2 0%"),
+        ("broadcast", [1, 1], "v1, v2"),
+    ],
+)
+async def test_subscription_of_two_versions_has_one_row_with_their_shares(
+    harness: Harness, mode: str, shares: list[float], shown: str
+) -> None:
+    await split(harness, replace(SETTLED, mode=Mode(mode)))
+
+    (row,) = (await harness.control("GET /v1/subscriptions")).json()
+
+    assert row["versions"] == [{"major": 1, "share": shares[0]}, {"major": 2, "share": shares[1]}]
+    assert shown in (await harness.cli("subscriptions")).out
+
+
+@pytest.mark.parametrize("listing", [True, False])
+async def test_queues_of_a_split_subscription_are_listed_under_their_consumers(harness: Harness, listing: bool) -> None:
+    if not listing:
+        harness.faults.outage("statistics")
+    await split(harness, SETTLED)
+    queue = topology.subscription_queue("orders", "settled", EVENT)
+    forwarded = topology.version_queue(queue, 2)
+    await publish(harness, topology.event_key(EVENT), topology.EVENTS)
+    for _ in range(2):
+        await publish(harness, topology.delay_key(0, forwarded), topology.DELAY)
+
+    rows = (await harness.control("GET /v1/queues")).json()
+
+    assert [(row["topic"], row["queue"], row["ready"]) for row in rows if row["kind"] == "event"] == [
+        ("orders.v1", queue, 1),
+        ("orders.v2", forwarded, 2),
+    ], "an empty version queue is hidden"
+    assert [row["ready"] for row in (await harness.control("GET /v1/subscriptions")).json()] == [3]
+
+
+async def test_events_of_a_service_that_the_registry_does_not_know_are_reported(harness: Harness) -> None:
+    await (await harness.broker_client()).declare(topology.shared() + subscription_topology("orders", "settled", EVENT))
+    await publish(harness, topology.event_key(EVENT), topology.EVENTS)
+
+    result = await harness.cli("check")
+
+    assert "meshq subscriptions remove orders settled" in " ".join(result.out.split())

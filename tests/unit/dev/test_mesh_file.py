@@ -411,6 +411,21 @@ def test_a_queue_of_others_needs_the_broker_that_has_it() -> None:
     assert fault.startswith("apps[0] (orders).subscribe: the embedded broker has no queue invoices: name the RabbitMQ")
 
 
+def test_versions_of_a_service_must_agree_on_the_mode_of_a_subscription() -> None:
+    def mesh_file(second: str) -> str:
+        subscriptions = ("{name: paid, event: paid, path: /x}", second)
+        return "apps:\n" + "".join(
+            f"  - {{service: orders, version: {major}.0.0, command: run, subscribe: [{each}]}}\n"
+            for major, each in enumerate(subscriptions, 1)
+        )
+
+    (fault,) = plan_faults(mesh_file("{name: paid, event: paid, path: /x, mode: ordered}"))
+
+    assert "subscribe: paid is shared in another version of orders" in fault
+    for allowed in ("event: paid", "event: paid, mode: broadcast", "event: paid@2, mode: ordered"):
+        plan(mesh_file(f"{{name: paid, path: /y, {allowed}}}"))
+
+
 def test_what_leads_nowhere_is_warned_of() -> None:
     made = plan(app("intercept: {8081: billing}"))
     assert made.warnings == ("intercept 8081 of orders: no app in this file is called billing",)

@@ -4,11 +4,13 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
+from meshq.core import topology
 from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
 from meshq.core.reports import Report
 from meshq.ports import QueueStats
 from meshq.scaling.pending import MeshFigures, besides, messages
+from meshq.scaling.subscriptions import SubscriptionBacklogs
 from meshq.scaling.workloads import topics
 
 NEW, OLD = "orders.v2", "orders.v1"
@@ -34,7 +36,8 @@ def work(
 ) -> dict[str, tuple[int | None, str | None]]:
     """Topic -> messages that its replicas share, and what else there is to do."""
     majors = {major: parse_version(version) for major, version in served_last.items()}
-    mesh, picture = MeshFigures(queues, reports), Snapshot(1, {"orders": ServiceRecord("orders", majors, tuple(there))})
+    picture = Snapshot(1, {"orders": ServiceRecord("orders", majors, tuple(there))})
+    mesh = MeshFigures(queues, reports, SubscriptionBacklogs().attribute(queues or (), picture, 0.0))
     found = {}
     for topic in topics(picture):
         found[topic.name] = (messages(topic, mesh).waiting, besides(topic, mesh))
@@ -67,7 +70,7 @@ def test_others_that_wait_for_it_before_they_begin() -> None:
 
 @pytest.mark.parametrize(("there", "said"), [(7, ""), (8, "has events"), (3, "has events"), (None, None)])
 def test_a_log_that_has_more_than_was_copied(there: int | None, said: str | None) -> None:
-    log, again = "meshq.log.paid.v1", f"meshq.{NEW}.on.again"
+    log, again = "meshq.log.paid.v1", topology.subscription_queue("orders", "again", "paid.v1")
     reports = {("orders", f":{again}"): Report(copied={log: 7})}
     queues = [*waiting(log, there), QueueStats(again, 0, 0, done=0.0)]
     found = work(ASLEEP, queues, reports)
@@ -88,7 +91,7 @@ def test_what_an_instance_has_for_itself() -> None:
 
 
 def test_an_existing_stream_that_has_more_than_was_copied() -> None:
-    again = f"meshq.{NEW}.on.audit"
+    again = topology.subscription_queue("orders", "audit", "stream audit")
     queues = [*waiting("audit", 8), QueueStats(again, 0, 0, done=0.0)]
     reports = {("orders", f":{again}"): Report(copied={"audit": 7})}
     assert work(ASLEEP, queues, reports)[NEW][1] == "audit has events that were not replayed"

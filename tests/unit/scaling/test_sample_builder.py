@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core import topology
 from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
 from meshq.core.reports import Calls, Report, Reported, Work
@@ -17,7 +18,8 @@ from meshq.scaling.sampling import Observation, Sampling
 from meshq.scaling.workloads import topics
 
 TOPIC, OTHER = "orders.v2", "shop.v1"
-CALL, WORK, KEY, EVENT = (f"meshq.{TOPIC}.{rest}" for rest in ("call", "work", "key.3", "on.audit"))
+CALL, WORK, KEY = (f"meshq.{TOPIC}.{rest}" for rest in ("call", "work", "key.3"))
+EVENT = topology.subscription_queue("orders", "audit", "paid.v1")
 
 
 def instance(
@@ -182,7 +184,7 @@ def test_a_queue_that_is_gone_takes_nothing_away_and_brings_nothing_back() -> No
 
 
 def test_what_every_instance_gets_is_no_work_that_more_of_them_share() -> None:
-    broadcast, ordered = f"meshq.{TOPIC}.on.audit.orders-7d9f-k3m2qa", f"meshq.{TOPIC}.on.audit.k3"
+    broadcast, ordered = f"meshq.{TOPIC}.on.audit.orders-7d9f-k3m2qa", f"{EVENT}.k3"
     looks = Looks(picture(instance("a")))
     assert looks.look([queue(WORK), queue(broadcast, 5, 5, 5.0)]).waiting == 0
     assert looks.look([queue(WORK), queue(ordered, 5, 5, 5.0)]).waiting == 5
@@ -244,7 +246,7 @@ def test_queues_of_which_one_replica_gets_messages() -> None:
         sample = looks.look(queues)
         return sample.single, sample.shared
 
-    ledger = f"meshq.{TOPIC}.on.ledger"
+    ledger = topology.subscription_queue("orders", "ledger", "paid.v1")
     assert told(queue(CALL), queue(ledger, single=True)) == (0, 1.0), "there is nothing"
     assert told(queue(CALL), queue(ledger, 20, 10, single=True)) == (1, 0.0)
     assert told(queue(CALL, 10), queue(ledger, 20, 10, single=True)) == (1, 0.25)

@@ -25,7 +25,8 @@ from meshq.core.message import (
 
 NAMES = st.sampled_from(
     [
-        "meshq.orders.v2.work", "meshq.orders.v2.dead", "meshq.orders.v2.on.x.k3", "meshq.orders.results", "meshq.lost", "event.a.v1.0",
+        "meshq.orders.v2.work", "meshq.orders.v2.dead", "meshq.orders.on.x.0123abcd.k3", "meshq.orders.on.x.0123abcd.v2",
+        "meshq.orders.v2.on.x.a-1", "meshq.orders.results", "meshq.lost", "event.a.v1.0",
         "meshq.orders.v2.key.3", "", "meshq.", "meshq..v1.work", "event.", "orders.v2.work", topology.delay_key(3, "meshq.a.v1.work"),
     ]
 )  # fmt: skip

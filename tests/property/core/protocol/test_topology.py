@@ -4,7 +4,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from meshq.core import topology
+from meshq.core.subscriptions import Mode
 from meshq.core.topology import MAX_DELAY_SECONDS, PARTITIONS, RETURN, Topology
+from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import matches
 
 services = st.from_regex(r"[a-z]([a-z0-9-]{0,6}[a-z0-9])?", fullmatch=True)
@@ -23,14 +25,16 @@ patterns = st.builds(
 seconds = st.integers(0, MAX_DELAY_SECONDS)
 partitions = st.integers(0, PARTITIONS - 1)
 instances = st.from_regex(r"[a-z]{1,4}-[a-z0-9]{6}", fullmatch=True)
+subscription_queues = st.builds(topology.subscription_queue, services, labels, patterns)
 
 made = st.one_of(
     st.builds(topology.service, topics, st.booleans()),
     st.builds(topology.results, services),
-    st.builds(topology.subscription, topics, labels, patterns),
-    st.builds(topology.ordered_subscription, topics, labels, patterns),
+    st.builds(
+        subscription_topology, services, labels, patterns, st.sampled_from([Mode.SHARED, Mode.ORDERED, Mode.REPLAY])
+    ),
     st.builds(topology.broadcast_subscription, topics, labels, patterns, instances),
-    st.builds(topology.replay_subscription, topics, labels),
+    st.builds(topology.subscription, st.builds(topology.version_queue, subscription_queues, st.integers(0, 30))),
     st.builds(topology.log, events),
 )
 
@@ -53,11 +57,8 @@ def test_what_is_tried_again_comes_back_to_its_own_queue_and_no_other(
     assert out_of(parts, topology.delay_key(delay, queue)) == {queue}
 
 
-@given(st.lists(made, max_size=5), seconds, topics, labels)
-def test_what_is_for_a_queue_that_is_gone_comes_nowhere(
-    parts: list[Topology], delay: int, topic: str, name: str
-) -> None:
-    gone = topology.subscription_queue(topic, name)
+@given(st.lists(made, max_size=5), seconds, subscription_queues)
+def test_what_is_for_a_queue_that_is_gone_comes_nowhere(parts: list[Topology], delay: int, gone: str) -> None:
     assume(all(queue.name != gone for part in parts for queue in part.queues))
     assert out_of(parts, topology.delay_key(delay, gone)) == set()
 

@@ -9,6 +9,7 @@ from meshq.core import topology
 from meshq.core.topology import CALLS, Binding, Queue, Topology
 from meshq.ports import BrokerAway, Delivery, Priorities, Publication
 from tests.contract.broker.backends import Recorder, message, queue
+from tests.support.subscriptions import subscription_topology
 from tests.unit.adapters.embedded.hub import Life, bodies, live
 
 NAME = "meshq.orders.v1.dead"
@@ -137,7 +138,7 @@ def test_what_a_leaving_consumer_has_comes_back_when_its_connection_goes(file: P
 
 def test_what_was_withdrawn_is_not_there_after_a_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
-    left = topology.subscription("orders.v1", "left", "a.b.v1")
+    left = subscription_topology("orders", "left", "a.b.v1") + topology.dead("orders.v1")
 
     async def first(life: Life) -> None:
         await life.broker.declare(topology.service("orders.v1"))
@@ -145,7 +146,7 @@ def test_what_was_withdrawn_is_not_there_after_a_restart(tmp_path: Path) -> None
         await life.broker.withdraw(left)
 
     async def second(life: Life) -> None:
-        assert await life.ready(topology.subscription_queue("orders.v1", "left")) == []
+        assert await life.ready(topology.subscription_queue("orders", "left", "a.b.v1")) == []
         assert await life.ready(topology.dead_queue("orders.v1"), topology.work_queue("orders.v1")) == [0, 0]
         await life.confirm(Publication(CALLS, topology.work_key("orders.v1"), b"", "m1", "call"))
 

@@ -17,6 +17,7 @@ from meshq.core.topology import CALLS, DELAY, Binding, ExchangeSpec, Queue, Topo
 from meshq.ports import Delivery, Publication
 from tests.contract.broker.backends import Recorder
 from tests.support.full_disk import files_no_larger_than
+from tests.support.subscriptions import subscription_topology
 from tests.unit.adapters.embedded.hub import Life, bodies, live
 
 TOPIC = "orders.v1"
@@ -247,7 +248,7 @@ def rows(path: Path, *tables: str) -> list[int]:
 
 def subscriptions(number: int) -> Iterator[Topology]:
     for n in range(number):
-        yield topology.subscription(f"taker{n}.v1", "settled", "payments.settled.v1")
+        yield subscription_topology(f"taker{n}", "settled", "payments.settled.v1")
 
 
 def test_an_event_for_many_is_one_body_on_the_disk(tmp_path: Path) -> None:
@@ -262,7 +263,7 @@ def test_an_event_for_many_is_one_body_on_the_disk(tmp_path: Path) -> None:
 
     async def second(life: Life) -> None:
         for n in range(5):
-            inbox = life.inbox(topology.subscription_queue(f"taker{n}.v1", "settled"))
+            inbox = life.inbox(topology.subscription_queue(f"taker{n}", "settled", "payments.settled.v1"))
             assert bodies(await inbox.count(2)) == [b"the body"] * 2
             if n == 3:
                 await life.hub.flush()
@@ -308,7 +309,7 @@ def test_bodies_that_are_not_kept_in_memory_are_read_from_the_disk(tmp_path: Pat
         await life.confirm(*(Publication(DELAY, later, body, "m1", "event") for body in large))
         await life.pass_time(1)
         for queue in (
-            topology.subscription_queue("taker0.v1", "settled"),
+            topology.subscription_queue("taker0", "settled", topic),
             topology.broadcast_queue(TOPIC, "all", "a"),
             topology.log_queue(topic),
         ):

@@ -13,6 +13,7 @@ from meshq.core.sizes import less
 from tests.support.dead_letters import DIED_MS, REQUEST, WORK, found, record
 
 NOW = DIED_MS + 60_000
+SETTLED = topology.subscription_queue("orders", "settled", "payments.settled.v1")
 LETTER = found(encode_dead_letter(record()))
 
 
@@ -52,8 +53,8 @@ def test_it_begins_again_and_counts() -> None:
         (WORK, topology.CALLS, "orders.v2.work"),
         ("meshq.orders.v2.key.5", topology.CALLS, "orders.v2.key.5"),
         ("meshq.orders.v2.call", topology.CALLS, "orders.v2.work"),
-        ("meshq.orders.v2.on.settled", topology.DELAY, topology.delay_key(1, "meshq.orders.v2.on.settled")),
-        ("meshq.orders.v2.on.settled.k3", topology.DELAY, topology.delay_key(1, "meshq.orders.v2.on.settled.k3")),
+        (SETTLED, topology.DELAY, topology.delay_key(1, SETTLED)),
+        (f"{SETTLED}.k3", topology.DELAY, topology.delay_key(1, f"{SETTLED}.k3")),
     ],
 )
 def test_it_goes_to_the_queue_that_it_came_from(queue: str, exchange: str, key: str) -> None:
@@ -64,8 +65,20 @@ def test_it_goes_to_the_queue_that_it_came_from(queue: str, exchange: str, key: 
 
 def test_an_event_goes_to_the_one_subscription_that_could_not_handle_it() -> None:
     event = REQUEST._replace(event="payments.settled.v1", target=b"/")
-    plan = sent(of(event, "meshq.orders.v2.on.settled"))
+    plan = sent(of(event, SETTLED))
     assert (inside(plan).event, plan.reply_to) == ("payments.settled.v1", "")
+
+
+@pytest.mark.parametrize("major", [1, 2])
+@pytest.mark.parametrize("queue", [SETTLED, topology.version_queue(SETTLED, 1)])
+def test_event_returns_to_the_subscription_queue_from_any_major_version(queue: str, major: int) -> None:
+    topic = f"orders.v{major}"
+    letter = of(REQUEST._replace(event="payments.settled.v1"), queue)
+
+    plan = sent(letter._replace(topic=topic, lies_in=topology.dead_queue(topic), sender="payments"))
+
+    assert (plan.exchange, plan.key, plan.queue) == (topology.DELAY, topology.delay_key(1, SETTLED), SETTLED)
+    assert inside(plan).proved_caller == "payments"
 
 
 def test_a_delayed_event_that_nobody_took_is_published_again() -> None:
@@ -76,7 +89,7 @@ def test_a_delayed_event_that_nobody_took_is_published_again() -> None:
 
 def test_to_another_address() -> None:
     event = REQUEST._replace(event="payments.settled.v1", target=b"/", selector="^2.1")
-    plan = sent(of(event, "meshq.orders.v2.on.settled"), Route("billing.v3", "^3.2"))
+    plan = sent(of(event, SETTLED), Route("billing.v3", "^3.2"))
     assert (plan.exchange, plan.key, plan.queue) == (topology.CALLS, "billing.v3.work", "meshq.billing.v3.work")
     assert (inside(plan).selector, inside(plan).event, inside(plan).method) == ("^3.2", "", "POST")
     assert plan.reply_to == "", "nobody waits for the answer to an event"
@@ -108,7 +121,16 @@ def test_the_loop_guard() -> None:
     assert inside(sent(of(REQUEST._replace(replays=MAX_REPLAYS - 1)))).replays == MAX_REPLAYS
 
 
-@pytest.mark.parametrize("queue", ["meshq.billing.v1.work", "meshq.billing.v1.on.x", "event.payments.settled.v1.0"])
+@pytest.mark.parametrize(
+    "queue",
+    [
+        "meshq.billing.v1.work",
+        "meshq.orders.v1.work",
+        topology.subscription_queue("billing", "x", "payments.settled.v1"),
+        "meshq.billing.v1.on.x.billing-1",
+        "event.payments.settled.v1.0",
+    ],
+)
 def test_a_letter_does_not_lead_to_a_queue_of_another_topic(queue: str) -> None:
     """Who may write to its own dead letters only would otherwise reach everybody's queues through us."""
     foreign = of(REQUEST, queue)

@@ -11,19 +11,23 @@ from meshq.core import topology
 from meshq.core.definitions import permissions
 from meshq.core.names import BadName
 from meshq.core.rights import mesh_rules, rights, service_rules
-from meshq.core.subscriptions import Existing
+from meshq.core.subscriptions import Existing, Mode
 from meshq.core.topology import Topology
+from tests.support.subscriptions import subscription_topology
 
 ALL_OF_IT = (
     topology.service("orders.v1", ordered=True)
     + topology.results("orders")
     + topology.replies("orders", "orders-7d9f-k3m2qa", "0f1e2d3c")
-    + topology.subscription("orders.v1", "paid", "payments.settled.v1")
-    + topology.subscription("orders.v1", "one", "payments.*.v1", exclusive=True)
-    + topology.subscription("orders.v1", "all", "#.v1")
-    + topology.ordered_subscription("orders.v1", "row", "payments.settled.v1")
+    + subscription_topology("orders", "paid", "payments.settled.v1")
+    + subscription_topology("orders", "one", "payments.*.v1", Mode.EXCLUSIVE)
+    + subscription_topology("orders", "all", "#.v1")
+    + subscription_topology("orders", "row", "payments.settled.v1", Mode.ORDERED)
     + topology.broadcast_subscription("orders.v1", "cast", "payments.#.v1", "orders-1")
-    + topology.replay_subscription("orders.v1", "again")
+    + subscription_topology("orders", "again", "payments.settled.v1", Mode.REPLAY)
+    + topology.subscription(
+        topology.version_queue(topology.subscription_queue("orders", "paid", "payments.settled.v1"), 2)
+    )
 )
 
 
@@ -79,7 +83,7 @@ def test_a_service_may_declare_all_that_it_needs() -> None:
     ],
 )
 def test_a_subscription_may_be_as_wide_as_it_was_allowed(allowed: str, pattern: str, may: bool) -> None:
-    wanted = topology.subscription("orders.v1", "x", f"{pattern}.v1")
+    wanted = subscription_topology("orders", "x", f"{pattern}.v1")
     assert (lacking(wanted, may_subscribe=[allowed]) == []) is may
 
 
@@ -208,7 +212,7 @@ def redis_access(rules: Sequence[str], key: str) -> str:
         ("mq:{MESH:SERVICE}:inst", "read"),
         *((f"meshq:MESH:{kind}:{{SERVICE}}:id", "") for kind in ("once", "req", "result", "spent")),
         *(
-            (f"meshq:MESH:{kind}:meshq.SERVICE.v1.on.paid}}", "")
+            (f"meshq:MESH:{kind}:meshq.SERVICE.on.paid.0123abcd}}", "")
             for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "offset:{attempts")
         ),
     ],

@@ -2,10 +2,12 @@
 
 from meshq.core import topology
 from meshq.core.topology import Desired, Topology, without
+from tests.support.subscriptions import subscription_topology
 
-ONE = topology.subscription("orders.v1", "one", "a.v1")
-OTHER = topology.subscription("orders.v1", "other", "a.v1")
 DEAD = topology.dead("orders.v1")
+ONE = subscription_topology("orders", "one", "a.v1") + DEAD
+OTHER = subscription_topology("orders", "other", "a.v1") + DEAD
+ONE_QUEUE = topology.subscription_queue("orders", "one", "a.v1")
 
 
 def test_what_another_declaration_wants_stays() -> None:
@@ -13,8 +15,8 @@ def test_what_another_declaration_wants_stays() -> None:
     desired.add(ONE)
     desired.add(OTHER)
     gone = desired.remove(ONE)
-    assert [queue.name for queue in gone.queues] == ["meshq.orders.v1.on.one"]
-    assert {binding.destination for binding in gone.bindings} == {"meshq.orders.v1.on.one"}
+    assert [queue.name for queue in gone.queues] == [ONE_QUEUE]
+    assert {binding.destination for binding in gone.bindings} == {ONE_QUEUE}
     assert desired.all == topology.base() + OTHER
     assert desired.remove(OTHER) == OTHER
     assert desired.all == topology.base()

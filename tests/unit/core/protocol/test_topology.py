@@ -5,7 +5,9 @@ from collections import Counter
 import pytest
 
 from meshq.core import topology
+from meshq.core.subscriptions import Mode
 from meshq.core.topology import DELAY, DELAY_LEVELS, EVENTS, LOST, MAX_DELAY_SECONDS, RETURN, Queue, Topology
+from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import matches
 
 WORKED = {
@@ -18,9 +20,9 @@ WORKED = {
 }
 """Arguments of a queue whose messages are handled at least once."""
 REFUSING = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
-ONE_AT_A_TIME = WORKED | {"x-single-active-consumer": True, "x-delivery-limit": 1_000_000}
-KEYED = {name: value for name, value in ONE_AT_A_TIME.items() if "dead-letter" not in name}
+ONE_AT_A_TIME = REFUSING | {"x-single-active-consumer": True}
 TO_THE_DEAD = ("meshq.dead", "meshq.orders.v2.dead", "meshq.orders.v2.dead")
+SETTLED = topology.subscription_queue("orders", "settled", "payments.settled.v1")
 BITS = "*." * 20
 
 
@@ -36,11 +38,12 @@ def bindings_of(made: Topology) -> set[tuple[str, str, str]]:
 def everything() -> Topology:
     """One of each kind of queue that a service may have."""
     made = topology.service("orders.v2", ordered=True) + topology.results("orders")
-    made += topology.subscription("orders.v2", "settled", "payments.settled.v1")
-    made += topology.subscription("orders.v2", "all", "payments.#.v1", exclusive=True)
-    made += topology.ordered_subscription("orders.v2", "each", "payments.*.v1")
+    made += subscription_topology("orders", "settled", "payments.settled.v1")
+    made += subscription_topology("orders", "all", "payments.#.v1", Mode.EXCLUSIVE)
+    made += subscription_topology("orders", "each", "payments.*.v1", Mode.ORDERED)
     made += topology.broadcast_subscription("orders.v2", "caches", "prices.changed.v1", "i-1")
-    made += topology.replay_subscription("orders.v2", "audit")
+    made += subscription_topology("orders", "audit", "payments.settled.v1", Mode.REPLAY)
+    made += topology.subscription(topology.version_queue(SETTLED, 2))
     return made + topology.log("payments.settled.v1") + topology.replies("orders", "i-1", "0a1b")
 
 
@@ -69,7 +72,7 @@ def test_a_service_for_waited_calls_alone_has_one_queue() -> None:
 def test_a_service_that_takes_keys_has_eight_queues_for_them() -> None:
     names = [f"meshq.orders.v2.key.{p}" for p in range(8)]
     more = arguments_of(topology.service("orders.v2", ordered=True))
-    assert {name: more.get(name) for name in names} == dict.fromkeys(names, KEYED)
+    assert {name: more.get(name) for name in names} == dict.fromkeys(names, ONE_AT_A_TIME)
     assert more.keys() - names == arguments_of(topology.service("orders.v2")).keys()
     bindings = bindings_of(topology.service("orders.v2", ordered=True))
     for p, name in enumerate(names):
@@ -88,23 +91,29 @@ def test_results_come_to_the_service_and_not_to_a_version() -> None:
     }
 
 
-@pytest.mark.parametrize(("exclusive", "arguments"), [(False, WORKED), (True, ONE_AT_A_TIME)])
-def test_a_subscription_takes_every_partition(exclusive: bool, arguments: dict[str, str | int]) -> None:
-    made = topology.subscription("orders.v2", "settled", "payments.*.v1", exclusive=exclusive)
-    name = "meshq.orders.v2.on.settled"
-    assert arguments_of(made)[name] == arguments
+@pytest.mark.parametrize(("mode", "arguments"), [(Mode.SHARED, REFUSING), (Mode.EXCLUSIVE, ONE_AT_A_TIME)])
+def test_a_subscription_takes_every_partition(mode: Mode, arguments: dict[str, str | int]) -> None:
+    made = subscription_topology("orders", "settled", "payments.*.v1", mode)
+    name = topology.subscription_queue("orders", "settled", "payments.*.v1")
+    assert arguments_of(made) == {name: arguments}
     assert bindings_of(made) == {
         ("meshq.events", "payments.*.v1.*", name),
         ("meshq.return", f"{BITS}event.payments.*.v1.*", name),
         ("meshq.return", BITS + name, name),
-        TO_THE_DEAD,
     }
 
 
+def test_subscription_queue_names_are_stable() -> None:
+    """Two releases that disagree would each get every event."""
+    assert SETTLED == "meshq.orders.on.settled.efa52054"
+    assert topology.version_queue(SETTLED, 2) == f"{SETTLED}.v2"
+    assert topology.subscription_queue("orders", "settled", "payments.settled.v2") != SETTLED
+
+
 def test_an_ordered_subscription_has_a_queue_for_each_partition() -> None:
-    made = topology.ordered_subscription("orders.v2", "settled", "payments.settled.v1")
-    names = [f"meshq.orders.v2.on.settled.k{p}" for p in range(8)]
-    assert {n: a for n, a in arguments_of(made).items() if n in names} == dict.fromkeys(names, ONE_AT_A_TIME)
+    made = subscription_topology("orders", "settled", "payments.settled.v1", Mode.ORDERED)
+    names = [f"{SETTLED}.k{p}" for p in range(8)]
+    assert arguments_of(made) == dict.fromkeys(names, ONE_AT_A_TIME)
     for p, name in enumerate(names):
         assert {b for b in bindings_of(made) if b[2] == name} == {
             ("meshq.events", f"payments.settled.v1.{p}", name),
@@ -125,10 +134,10 @@ def test_a_broadcast_subscription_is_gone_with_its_connection() -> None:
 
 
 def test_nothing_but_its_instance_puts_messages_into_a_replay() -> None:
-    made = topology.replay_subscription("orders.v2", "audit")
-    name = "meshq.orders.v2.on.audit"
-    assert arguments_of(made)[name] == WORKED
-    assert bindings_of(made) == {("meshq.return", BITS + name, name), TO_THE_DEAD}
+    made = subscription_topology("orders", "audit", "payments.settled.v1", Mode.REPLAY)
+    name = topology.subscription_queue("orders", "audit", "payments.settled.v1")
+    assert arguments_of(made)[name] == REFUSING
+    assert bindings_of(made) == {("meshq.return", BITS + name, name)}
 
 
 def test_a_log_is_bounded_by_age_and_size() -> None:

@@ -16,8 +16,8 @@ from meshq.core.subscription_parsing import (
     parse_short,
     parse_start,
 )
-from meshq.core.subscriptions import Existing, Mode, Pattern, Subscription, admission, declarations, queues
-from meshq.core.topology import EVENTS, RETURN, Binding, dead
+from meshq.core.subscriptions import Existing, Mode, Pattern, Subscription, admission, declarations
+from meshq.core.topology import EVENTS, RETURN, Binding, dead, subscription_queue
 
 SETTLED = Subscription("settled", Pattern("payments.settled"), "/on/settled")
 
@@ -232,35 +232,38 @@ def test_what_is_no_pattern(text: str) -> None:
         parse_pattern(text)
 
 
+QUEUE = subscription_queue("shop", "settled", "payments.*.v1")
+
+
 def declared(mode: Mode) -> tuple[list[str], list[str], set[str]]:
-    """What it consumes, the queues that it declares, its keys on the exchange of events."""
+    """Its durable queues, the queues that it declares, its keys on the exchange of events."""
     subscription = Subscription("settled", Pattern("payments.*"), "/x", mode)
-    topology = declarations(subscription, "shop.v2", "shop-a")
+    topology = declarations(subscription, "shop", 2, "shop-a")
     assert {b.source for b in topology.bindings} <= {EVENTS, RETURN}
     assert not set(topology.queues) & set(dead("shop.v2").queues), "the dead letters are not its own"
     keys = {b.key for b in topology.bindings if b.source == EVENTS}
-    return queues(subscription, "shop.v2", "shop-a"), [queue.name for queue in topology.queues], keys
+    return subscription.declared_by(2).queues("shop"), [queue.name for queue in topology.queues], keys
 
 
 @pytest.mark.parametrize("mode", [Mode.SHARED, Mode.EXCLUSIVE])
 def test_one_queue_for_all_instances(mode: Mode) -> None:
-    assert declared(mode) == (["meshq.shop.v2.on.settled"], ["meshq.shop.v2.on.settled"], {"payments.*.v1.*"})
+    assert declared(mode) == ([QUEUE], [QUEUE], {"payments.*.v1.*"})
 
 
 def test_ordered_has_a_queue_for_each_partition() -> None:
-    consumed, queues, keys = declared(Mode.ORDERED)
-    assert consumed == queues == [f"meshq.shop.v2.on.settled.k{p}" for p in range(8)]
+    durable, queues, keys = declared(Mode.ORDERED)
+    assert durable == queues == [f"{QUEUE}.k{p}" for p in range(8)]
     assert keys == {f"payments.*.v1.{p}" for p in range(8)}
 
 
 def test_broadcast_has_a_queue_for_each_instance() -> None:
-    consumed, queues, keys = declared(Mode.BROADCAST)
-    assert consumed == queues == ["meshq.shop.v2.on.settled.shop-a"]
+    durable, queues, keys = declared(Mode.BROADCAST)
+    assert (durable, queues) == ([], ["meshq.shop.v2.on.settled.shop-a"])
     assert keys == {"payments.*.v1.*"}
 
 
 def test_the_queue_of_a_replay_is_filled_by_hand() -> None:
-    assert declared(Mode.REPLAY) == (["meshq.shop.v2.on.settled"], ["meshq.shop.v2.on.settled"], set())
+    assert declared(Mode.REPLAY) == ([QUEUE], [QUEUE], set())
 
 
 # --- filters --------------------------------------------------------------------------------------------------------------
@@ -369,10 +372,10 @@ def test_two_subscriptions_cannot_take_from_one_queue() -> None:
 
 
 def test_nothing_of_others_is_declared_and_retries_have_a_queue_of_their_own() -> None:
-    own = "meshq.orders.v1.on.invoices"
-    wanted = declarations(INVOICES, "orders.v1", "a")
-    assert [queue.name for queue in wanted.queues] == queues(INVOICES, "orders.v1", "a") == [own]
+    own = subscription_queue("orders", "invoices", "queue invoices")
+    wanted = declarations(INVOICES, "orders", 1)
+    assert [queue.name for queue in wanted.queues] == INVOICES.declared_by(1).queues("orders") == [own]
     assert {binding.source for binding in wanted.bindings} == {RETURN}
-    bound = declarations(parse({"from": {"exchange": "shop"}, "path": "/x"}, "invoices"), "orders.v1", "a")
-    assert Binding("shop", own, "#") in bound.bindings
+    bound = declarations(parse({"from": {"exchange": "shop"}, "path": "/x"}, "invoices"), "orders", 1)
+    assert Binding("shop", bound.queues[0].name, "#") in bound.bindings
     assert bound.exchanges == ()

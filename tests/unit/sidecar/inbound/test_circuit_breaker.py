@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from meshq.core import topology
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK = "meshq.orders.v1.work"
@@ -115,7 +116,7 @@ async def test_resume_does_not_override_circuit_and_trial_does_not_override_paus
 
 async def test_half_open_circuit_sends_one_trial_across_all_queues(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_SUBSCRIBE="a:paid@1=/a,b:paid@1=/b")
-    queues = WORK, "meshq.orders.v1.on.a", "meshq.orders.v1.on.b"
+    queues = WORK, *(topology.subscription_queue("orders", name, "paid.v1") for name in "ab")
     await fail(orders, checkout, 10)
     for _ in range(3):
         await checkout.send("orders")

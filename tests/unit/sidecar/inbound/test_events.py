@@ -7,7 +7,7 @@ from meshq.core.message import Request, encode
 from meshq.ports import Publication
 from tests.support.harness import Harness, Pod
 
-QUEUE = "meshq.orders.v1.on.settled"
+QUEUE = topology.subscription_queue("orders", "settled", "payments.settled.v1")
 SETTLED = "settled:payments.settled@1=/on/settled"
 EVENT = Request(
     "e1", "POST", b"/", [(b"Host", b"localhost")], b"", "payments", accepted_ms=1, event="payments.settled.v1"

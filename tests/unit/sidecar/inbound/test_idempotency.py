@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core import topology
 from tests.support.harness import Harness, Pod, Response
 
 WORK = "meshq.orders.v1.work"
@@ -78,7 +79,7 @@ async def test_each_subscription_processes_an_event_key_once(harness: Harness) -
         await harness.settle()
 
     assert sorted(request.target for request in orders.app.requests) == ["/on/a", "/on/b"]
-    assert await harness.depth("meshq.orders.v1.on.a") == (0, 0)
+    assert await harness.depth(topology.subscription_queue("orders", "a", "paid.v1")) == (0, 0)
 
 
 async def test_response_is_stored_for_24_hours(harness: Harness) -> None:

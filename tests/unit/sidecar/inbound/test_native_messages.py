@@ -10,7 +10,7 @@ import pytest
 from meshq.adapters.amqp.consumer import AmqpDelivery
 from meshq.core.message import CONTENT_TYPE, NativeMessage, Request, encode
 from meshq.core.plain import MAX_HEADERS, MOST_BYTES
-from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue
 from meshq.ports import Publication, Published
 from meshq_sidecar.inbound.received import as_request, stable_id
 from tests.support.amqp_fields import FIELDS, nested_arrays, with_headers
@@ -19,6 +19,8 @@ from tests.support.harness.mesh import NativeDelivery
 
 WORK = "meshq.orders.v1.work"
 FROM_QUEUE, FROM_EXCHANGE = {"queue": "invoices"}, {"exchange": "shop", "key": "#"}
+OWN_QUEUE = subscription_queue("orders", "invoices", "queue invoices")
+BOUND_QUEUE = subscription_queue("orders", "invoices", "exchange shop key #")
 EXTERNAL = Topology(
     (ExchangeSpec("shop"),),
     tuple(Queue(name, (("x-queue-type", "quorum"),)) for name in ("invoices", "rejected", "berlin", "paris")),
@@ -107,7 +109,7 @@ async def test_every_attempt_uses_method_and_path_template_of_subscription(harne
 
     letters = await harness.dead_letters("orders.v1")
     assert [(letter["id"], letter["reason"]) for letter in letters] == [("no-type", "bad-request")]
-    assert await harness.depth("meshq.orders.v1.on.invoices") == (0, 0)
+    assert await harness.depth(OWN_QUEUE if source is FROM_QUEUE else BOUND_QUEUE) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +148,7 @@ async def test_message_of_external_queue_is_requeued_there_only_once(harness: Ha
 
     for depths in ([(1, 3), (0, 0)], [(0, 3), (1, 0)]):
         await orders.api("POST /v1/self/pause", json={})
-        assert [await harness.depth(queue) for queue in ("invoices", "meshq.orders.v1.on.invoices")] == depths
+        assert [await harness.depth(queue) for queue in ("invoices", OWN_QUEUE)] == depths
         await orders.api("POST /v1/self/resume")
         await harness.settle()
 
@@ -178,7 +180,7 @@ async def test_redelivery_in_transit_at_pause_is_not_requeued_to_external_queue(
         assert await harness.depth("invoices") == (0, 1)
         await orders.api("POST /v1/self/pause", json={})
 
-    assert [await harness.depth(queue) for queue in ("invoices", "meshq.orders.v1.on.invoices")] == [(0, 0), (1, 0)]
+    assert [await harness.depth(queue) for queue in ("invoices", OWN_QUEUE)] == [(0, 0), (1, 0)]
 
 
 async def test_identical_ordered_messages_each_start_at_first_attempt_after_reconnect(harness: Harness) -> None:
@@ -192,7 +194,10 @@ async def test_identical_ordered_messages_each_start_at_first_attempt_after_reco
     orders.app.respond_with(200)
     first.respond()
 
-    assert await harness.depth("meshq.orders.v1.on.invoices") == (0, 0)
+    assert await harness.depth(BOUND_QUEUE) == (
+        0,
+        0,
+    )
     assert [request.attempt for request in orders.app.requests] == [1, 1, 1]
 
 
@@ -393,7 +398,7 @@ async def test_error_response_that_no_client_receives_is_retried(harness: Harnes
     retry.respond()
 
     assert (retry.attempt, await harness.depth("invoices")) == (2, (0, 0))
-    assert (await harness.depth("meshq.orders.v1.on.invoices"), await harness.dead_letters("orders.v1")) == ((0, 0), [])
+    assert (await harness.depth(OWN_QUEUE), await harness.dead_letters("orders.v1")) == ((0, 0), [])
     assert await reported_failures(harness) == (1, 0)
 
 

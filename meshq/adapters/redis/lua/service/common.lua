@@ -11,7 +11,8 @@
 --   ends     zset   <id> by the time at which the next of its pauses ends
 --   about    hash   <major>: the lowest version that was ready when any was last; run, run:at, run:since: see guarded();
 --                   returned: when a lease was renewed that was over; born: when the first instance registered, another time when
---                   these data were lost since; current: the current major, as redis/records.py writes it, after its revision
+--                   these data were lost since; current: the current major, as redis/records.py writes it, after its revision;
+--                   on <field of `subscriptions`>: empty; puts the declaration of that subscription into snapshots
 --   unsaid   zset   <id>, or '' for all of the service, by the time of a change that the mesh may not have been told of yet
 --   callers  hash   <major> <caller>: when that was last said
 --   subscriptions  hash   <what tells it from others>: when it was last said, a space, the subscription (core/known_subscriptions.py)

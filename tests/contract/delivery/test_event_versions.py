@@ -1,0 +1,340 @@
+"""A subscription belongs to the service: events are divided among its major versions, and processed once."""
+
+import asyncio
+import json
+from collections import Counter
+from itertools import count
+from typing import Any
+
+import pytest
+
+from meshq.core import topology
+from meshq.ports import Publication
+from tests.contract.delivery.brokers import all_brokers, rabbitmq_only_extended
+from tests.contract.delivery.helpers import (
+    EVENT,
+    dead_letters,
+    has_queue,
+    numbers_of,
+    pause,
+    publish_numbers,
+    received,
+    received_numbers,
+    requests_of,
+    resume,
+    subscription,
+    wait_for_consumers,
+)
+from tests.support.harness import Harness, Pod
+
+URL = "/v1/subscriptions/settled"
+QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
+KEYS = list({topology.partition_of(key): key for key in map(str, range(100))}.values())
+"""One ordering key for each partition."""
+
+
+async def start_version(harness: Harness, major: int, *subscriptions: dict[str, Any], **settings: str) -> Pod:
+    """Start an instance of `shop`, by default with one shared subscription. Its application responds with 200."""
+    subscribe = json.dumps(subscriptions or [subscription()])
+    pod = harness.create("shop", f"{major}.0.0", **{"MESHQ_SUBSCRIBE": subscribe, **settings})
+    pod.app.respond_with(200)
+    await pod.app.start()
+    await pod.start()
+    await harness.until(pod.is_ready)
+    await harness.sync()
+    return pod
+
+
+async def set_weights(harness: Harness, v1: int, v2: int, **policy: Any) -> None:
+    await harness.set_route("shop", weights={"1": v1, "2": v2}, **policy)
+
+
+def counts_of(*pods: Pod) -> list[int]:
+    return [len(pod.app.requests) for pod in pods]
+
+
+@all_brokers
+@pytest.mark.parametrize("mode", ["shared", "replay", "ordered", "exclusive"])
+async def test_events_are_processed_once_through_canary_upgrade_rollback_and_scale_to_zero(
+    harness: Harness, mode: str
+) -> None:
+    payments = await harness.start_client("payments", MESHQ_LOG_EVENTS=EVENT)
+    phase_size, tolerance = (16, 0.2) if harness.virtual else (400, 0.03)
+    pods: dict[int, list[Pod]] = {1: [], 2: []}
+    published: list[int] = []
+
+    async def start(major: int) -> Pod:
+        pods[major].append(pod := await start_version(harness, major, subscription(mode=mode)))
+        pod.app.respond_with(200, after=0.005)
+        return pod
+
+    async def publish_continuously() -> None:
+        for number in count():
+            await publish_numbers(payments, [number], {"Meshq-Key": KEYS[number % len(KEYS)]})
+            published.append(number)
+            await asyncio.sleep(0.2 if harness.virtual else 0.002)
+
+    async def share_of_v2() -> float:
+        """Let the handover finish, then measure over the next events."""
+        await asyncio.sleep(0.1 if harness.virtual else 2)
+        sample = set(range(len(published) + 1, len(published) + 1 + phase_size))
+        await harness.until(lambda: sample <= set(numbers_of(*pods[1], *pods[2])))
+        return len(sample.intersection(numbers_of(*pods[2]))) / phase_size
+
+    old = [await start(1), await start(1)]
+    publishing = harness.spawn(publish_continuously())
+    await harness.set_route("shop", current=1)
+    new = [await start(2), await start(2)]
+    shares = [await share_of_v2()]
+    for weights in ((90, 10), (50, 50), (0, 100)):
+        await set_weights(harness, *weights)
+        shares.append(await share_of_v2())
+    await asyncio.gather(*(pod.terminate() for pod in old))
+    await harness.set_route("shop")
+    shares.append(await share_of_v2())
+    rolled_back = await start(1)
+    for pod in new:
+        await pod.terminate()
+    shares.append(await share_of_v2())
+    await rolled_back.terminate()
+    backlog_end = len(published) + phase_size
+    await harness.until(lambda: len(published) > backlog_end)
+    await start(1)
+    shares.append(await share_of_v2())
+    publishing.cancel()
+    await harness.until(lambda: set(published) <= set(numbers_of(*pods[1], *pods[2])))
+    await asyncio.sleep(2)  # duplicates would arrive now
+
+    processed = numbers_of(*pods[1], *pods[2])
+    assert [number for number, times in Counter(processed).items() if times > 1] == []
+    canary = {"ordered": [1 / 8, 4 / 8], "exclusive": [0, 1]}.get(mode, [0.1, 0.5])
+    assert shares == pytest.approx([0, *canary, 1, 1, 0, 0], abs=tolerance)
+    if mode == "ordered":
+        for key in range(len(KEYS)):
+            of_key = [number for number in processed if number % len(KEYS) == key]
+            assert of_key == sorted(of_key)
+
+
+async def test_broadcast_reaches_every_version_whatever_the_weights(harness: Harness) -> None:
+    pods = [await start_version(harness, major, subscription(mode="broadcast")) for major in (1, 2)]
+    await set_weights(harness, 100, 0)
+
+    await publish_numbers(pods[0], [1])
+
+    assert await received_numbers(harness, 2, *pods) == [1, 1]
+
+
+async def test_subscription_that_one_version_declares_gets_all_events(harness: Harness) -> None:
+    v1 = await start_version(harness, 1, subscription("old"))
+    v2 = await start_version(harness, 2, subscription("new"))
+    await set_weights(harness, 100, 0)
+
+    await publish_numbers(v1, range(3))
+
+    await received(harness, 6, v1, v2)
+    assert counts_of(v1, v2) == [3, 3]
+
+
+@pytest.mark.parametrize("mode", ["shared", "ordered"])
+async def test_same_name_for_another_event_is_another_subscription(harness: Harness, mode: str) -> None:
+    v1 = await start_version(harness, 1, subscription(mode=mode))
+    v2 = await start_version(harness, 2, subscription(mode=mode, event=f"{EVENT}@2"))
+
+    await v1.publish(EVENT, body=b"1")
+    await v1.publish(f"{EVENT}@2", body=b"2")
+
+    await received(harness, 2, v1, v2)
+    assert (numbers_of(v1), numbers_of(v2)) == ([1], [2])
+
+
+async def test_forwarded_event_gets_the_path_and_filter_of_its_version_and_keeps_its_publisher(
+    harness: Harness,
+) -> None:
+    payments = await harness.start_client("payments")
+    v1 = await start_version(harness, 1, subscription(filter={"x-kind": "card"}))
+    v2 = await start_version(harness, 2, subscription(path="/new"))
+    await set_weights(harness, 50, 50)
+    await pause(v2)  # so that v1 receives, and forwards, all of v2's events
+
+    await publish_numbers(payments, range(10))
+    await resume(v2)
+
+    requests = await received(harness, 5, v2)
+    assert {(each.target, each.headers["Meshq-Caller"], each.attempt) for each in requests} == {("/new", "payments", 1)}
+    assert await v1.metric("meshq_events_forwarded_total") == await v1.metric("meshq_events_filtered_total") == 5
+
+
+async def test_sticky_header_keeps_a_value_with_one_version(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
+    await set_weights(harness, 50, 50, sticky="header:X-User")
+
+    for user in range(10):
+        await publish_numbers(v1, [user] * 3, {"X-User": f"user-{user}"})
+
+    await received(harness, 30, v1, v2)
+    assert all(counts_of(v1, v2))
+    assert set(numbers_of(v1)).isdisjoint(numbers_of(v2))
+
+
+@all_brokers
+async def test_rollback_takes_back_the_events_that_were_forwarded(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
+    await set_weights(harness, 50, 50)
+    await pause(v2)
+    await wait_for_consumers(harness, topology.version_queue(QUEUE, 2), 0)
+    await publish_numbers(v1, range(10))
+    await received(harness, 5, v1)
+
+    await set_weights(harness, 100, 0)
+
+    assert await received_numbers(harness, 10, v1) == list(range(10))
+
+
+@pytest.mark.parametrize("mode", ["shared", "ordered", "exclusive"])
+async def test_events_of_a_weighted_version_without_instances_wait_30_seconds_for_it(
+    harness: Harness, mode: str
+) -> None:
+    v1 = await start_version(harness, 1, subscription(mode=mode))
+    await (await start_version(harness, 2, subscription(mode=mode))).terminate()
+    await set_weights(harness, 50, 50)
+    await asyncio.sleep(40)  # idle time does not count: the version may be scaled to zero
+
+    for number, key in enumerate(KEYS):
+        await publish_numbers(v1, [number], {"Meshq-Key": key})
+    await asyncio.sleep(29)
+    assert len(v1.app.requests) <= 4
+    await asyncio.sleep(7)
+    assert sorted(numbers_of(v1)) == list(range(8))
+
+    v2 = await start_version(harness, 2, subscription(mode=mode))
+    for key in KEYS:
+        await publish_numbers(v1, [8], {"Meshq-Key": key})
+    await received(harness, 3, v2)
+
+
+async def test_partition_changes_version_only_after_its_running_event_is_settled(harness: Harness) -> None:
+    v1 = await harness.start("shop", MESHQ_SUBSCRIBE=json.dumps([subscription(mode="ordered")]))
+    await harness.set_route("shop", current=1)
+    v2 = await start_version(harness, 2, subscription(mode="ordered"))
+    await publish_numbers(v1, range(3), {"Meshq-Key": "a"})
+    running = await v1.app.next_request()
+
+    await set_weights(harness, 0, 100)
+    await asyncio.sleep(5)
+    assert v2.app.requests == []
+
+    running.respond()
+    await received(harness, 2, v2)
+    assert (numbers_of(v1), numbers_of(v2)) == ([0], [1, 2])
+
+
+async def test_retry_of_a_forwarded_event_reaches_the_version_that_remains(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2, MESHQ_RETRY="2:20s")
+    v2.app.respond_with(500)
+    await set_weights(harness, 50, 50)
+    await pause(v2)
+    await publish_numbers(v1, range(2))
+    await resume(v2)
+    await received(harness, 1, v2)
+
+    await v2.terminate()
+    await harness.set_route("shop")
+    assert (await harness.control("POST /v1/retire/shop@2", json={})).status == 200
+    await harness.sync()
+
+    assert [request.attempt for request in await received(harness, 2, v1)] == [1, 2]
+    assert not await has_queue(harness, topology.version_queue(QUEUE, 2))
+
+
+async def test_versions_with_different_replay_starts_share_one_position(harness: Harness) -> None:
+    payments = await harness.start_client("payments", MESHQ_LOG_EVENTS=EVENT)
+    v1 = await start_version(harness, 1, subscription(mode="replay", **{"from": 1}))
+    await publish_numbers(payments, range(3))
+    await received(harness, 2, v1)
+    await v1.terminate()
+    await publish_numbers(payments, [3])
+
+    v2 = await start_version(harness, 2, subscription(mode="replay", **{"from": "first"}))
+
+    await asyncio.sleep(10)
+    assert numbers_of(v1, v2) == [1, 2, 3]
+
+
+async def test_deleting_a_subscription_in_one_version_hands_it_to_the_other(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
+
+    assert (await v2.api(f"DELETE {URL}")).status == 204
+
+    await publish_numbers(v1, [1])
+    assert await received_numbers(harness, 1, v1) == [1]
+    assert (await v1.api(f"DELETE {URL}")).status == 204
+    assert (await v1.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
+
+
+async def test_release_that_drops_a_subscription_leaves_its_events_to_the_other_version(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
+    await set_weights(harness, 50, 50)
+    await start_version(harness, 2, subscription("other", event="a.b"))
+    await v2.terminate()
+
+    await publish_numbers(v1, range(4))
+
+    assert await received_numbers(harness, 4, v1) == [0, 1, 2, 3]
+
+
+async def test_mode_that_differs_from_another_version_is_rejected(harness: Harness) -> None:
+    v1 = await start_version(harness, 1)
+    v2 = harness.create("shop", "2.0.0", MESHQ_SUBSCRIBE=json.dumps([subscription(mode="ordered")]))
+    v2.app.respond_with(200)
+    await v2.app.start()
+    await v2.start()
+    await harness.sync()
+
+    readiness = await v2.admin("GET /readyz")
+    assert readiness.status == 503
+    assert b"meshq retire shop@1" in readiness.body
+    assert (await v2.api(f"PUT {URL}", json=subscription(mode="exclusive"))).status == 409
+    await publish_numbers(v1, [1])
+    await asyncio.sleep(1)
+    assert counts_of(v1, v2) == [1, 0]
+
+    assert (await v1.api(f"DELETE {URL}")).status == 204
+    await harness.until(v2.is_ready)
+    await publish_numbers(v1, [2])
+    assert await received_numbers(harness, 1, v2) == [2]
+
+
+async def test_event_that_reaches_the_delivery_limit_is_dead_lettered(harness: Harness) -> None:
+    shop = await start_version(harness, 1)
+    await pause(shop)
+    await publish_numbers(shop, [1])
+    crashing_sidecar = await harness.broker_client()
+    for _ in range(topology.BACKSTOP_DELIVERIES):
+        await (await crashing_sidecar.peek(QUEUE, 1)).release()
+
+    await resume(shop)
+
+    (letter,) = await dead_letters(harness, "shop.v1")
+    assert letter["reason"] == "delivery-limit"
+    assert requests_of(shop) == []
+
+
+@rabbitmq_only_extended
+@pytest.mark.parametrize("source", [{"queue": "invoices"}, {"exchange": "billing"}])
+async def test_messages_of_an_external_source_are_split_and_processed_once(
+    harness: Harness, source: dict[str, str]
+) -> None:
+    client = await harness.broker_client()
+    bindings = (topology.Binding("billing", "invoices", "#"),)
+    await client.declare(
+        topology.Topology((topology.ExchangeSpec("billing"),), (topology.Queue("invoices", ()),), bindings)
+    )
+    v1, v2 = [await start_version(harness, major, {"from": source, "path": "/"}) for major in (1, 2)]
+    await set_weights(harness, 80, 20)
+    await asyncio.sleep(2)
+
+    for number in range(100):
+        await harness.publish_raw(Publication("billing", "a", b"%d" % number, f"m{number}", "", plain={}), "operator")
+
+    assert await received_numbers(harness, 100, v1, v2) == list(range(100))
+    assert counts_of(v1, v2) == pytest.approx([80, 20], abs=3)

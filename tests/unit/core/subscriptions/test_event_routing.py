@@ -1,0 +1,139 @@
+"""Which major version consumes each queue of a subscription."""
+
+from collections import Counter
+from random import Random
+from typing import Any
+
+import pytest
+
+from meshq.core import topology
+from meshq.core.continued import RETURN_WITHIN, Continued
+from meshq.core.event_routing import EventRoutes, EventSplit, queues_to_activate
+from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
+from meshq.core.names import Version
+from meshq.core.policy import Policy, WhenAbsent
+from meshq.core.subscriptions import Declaration, Mode
+
+SOURCE = "payments.settled.v1"
+QUEUE = topology.subscription_queue("shop", "settled", SOURCE)
+
+
+def instance(major: int, state: State = State.READY, **fields: Any) -> Instance:
+    return Instance("shop", f"shop-{major}", Version(major, 0, 0), **{"majors": (major,), "state": state, **fields})
+
+
+def shop(
+    *instances: Instance,
+    declaring: tuple[int, ...] = (1, 2),
+    mode: Mode = Mode.SHARED,
+    current: Current | None = None,
+    source: str = SOURCE,
+) -> ServiceRecord:
+    declarations = tuple(Declaration(major, "settled", mode, source) for major in declaring)
+    return ServiceRecord("shop", {major: Version(major, 0, 0) for major in (1, 2, 3)}, instances, current, declarations)
+
+
+V1, V2, V3 = map(instance, (1, 2, 3))
+ROLLING = [instance(major, workload="shop") for major in (1, 2, 2)]
+FALLBACK = {"weights": {2: 100}, "fallback": (3, 1), "when_absent": WhenAbsent.FALLBACK}
+SELECTIONS: dict[str, tuple[ServiceRecord, dict[str, Any], tuple[int, ...], dict[int, int]]] = {
+    "weights": (shop(V1, V2), {"weights": {2: 10, 1: 90}}, (), {1: 90, 2: 10}),
+    "weight of a version without the subscription": (shop(V1, V2, V3), {"weights": {1: 5, 3: 95}}, (), {1: 5}),
+    "no declaring version has a weight": (shop(V1, V2, V3), {"weights": {1: 0, 3: 100}}, (), {2: 1}),
+    "chosen current version": (shop(V1, V2), {"current": 1}, (), {1: 1}),
+    "recorded current version": (shop(V1, V2, current=Current(1, 1)), {}, (), {1: 1}),
+    "current version lacks the subscription": (shop(V1, V2, V3), {"current": 3}, (), {2: 1}),
+    "highest ready version": (shop(V1, instance(2, State.STARTING), V3), {}, (), {1: 1}),
+    "failover": (shop(instance(1, State.DRAINING), V2), {"current": 1}, (), {2: 1}),
+    "rolling update": (shop(*ROLLING, current=Current(1, 1, "shop")), {}, (), {1: 1, 2: 2}),
+    "current version scaled to zero": (shop(V2, current=Current(1, 1, asleep=True)), {}, (1,), {1: 1}),
+    "weighted version scaled to zero": (shop(V1), {"weights": {1: 50, 2: 50}}, (), {1: 50, 2: 50}),
+    "weighted version stopped": (shop(V1), {"weights": {1: 50, 2: 50}}, (2,), {1: 50}),
+    "no weight, although the others stopped": (shop(V1), {"weights": {1: 0, 2: 100}}, (2,), {2: 100}),
+    "rolled back, then scaled to zero": (shop(), {}, (2,), {1: 1}),
+    "served by a newer version": (shop(instance(2, majors=(1, 2))), {"current": 1}, (), {2: 1}),
+    "fallback": (shop(V1, V3), FALLBACK, (), {1: 100}),
+    "declarations lost": (shop(V1, declaring=()), {}, (), {1: 1}),
+    "retired version": (shop(declaring=(1, 4)), {}, (), {1: 1}),
+}
+
+
+@pytest.mark.parametrize("case", SELECTIONS)
+def test_route_policy_selects_among_the_declaring_versions(case: str) -> None:
+    service, policy, stopped, expected = SELECTIONS[case]
+
+    assert EventRoutes(service, Policy("shop", **policy), stopped).consumers(QUEUE) == expected
+
+
+def test_primary_version_consumes_the_version_queues_of_unselected_versions() -> None:
+    routes = EventRoutes(shop(V1, V2, V3), Policy("shop", {1: 60, 2: 40}))
+
+    consumers = [routes.consumers(topology.version_queue(QUEUE, major)) for major in (1, 2, 3)]
+
+    assert consumers == [{1: 1}, {2: 1}, {1: 1}]
+
+
+@pytest.mark.parametrize(("weight", "partitions"), [(5, 0), (10, 1), (25, 2), (50, 4), (100, 8)])
+def test_partitions_are_divided_by_weight(weight: int, partitions: int) -> None:
+    routes = EventRoutes(shop(V1, V2, mode=Mode.ORDERED), Policy("shop", {2: weight, 1: 100 - weight}))
+
+    consumers = [routes.consumers(topology.partition_queue(QUEUE, partition)) for partition in range(8)]
+
+    assert consumers == [{1: 1}] * (8 - partitions) + [{2: 1}] * partitions
+
+
+@pytest.mark.parametrize(("weights", "expected"), [({1: 60, 2: 40}, 1), ({1: 50, 2: 50}, 2)])
+def test_exclusive_subscription_goes_to_the_highest_weight(weights: dict[int, int], expected: int) -> None:
+    routes = EventRoutes(shop(V1, V2, mode=Mode.EXCLUSIVE), Policy("shop", weights))
+
+    assert routes.consumers(QUEUE) == {expected: 1}
+
+
+@pytest.mark.parametrize("weight", [1, 10, 50])
+def test_split_of_100_events_matches_the_weights_exactly(weight: int) -> None:
+    split = EventSplit(QUEUE, 1, Random(0).random)
+    split.set_weights({1: 100 - weight, 2: weight}, "")
+
+    picks = Counter(split.pick([]) for _ in range(100))
+
+    assert picks == {"": 100 - weight, topology.version_queue(QUEUE, 2): weight}
+
+
+@pytest.mark.parametrize(
+    ("source", "matches"),
+    [
+        ("payments.*.v1", True),
+        ("#.v1", True),
+        ("payments.settled.#.v1", True),
+        ("payments.*.*.v1", False),
+        ("payments.settled.v2", False),
+        ("payments.settled", False),
+        ("#." * 60 + "v2", False),
+    ],
+)
+def test_event_activates_the_subscriptions_that_match_it(source: str, matches: bool) -> None:
+    snapshot = Snapshot(1, {"shop": shop(source=source)})
+
+    assert bool(list(queues_to_activate(snapshot, SOURCE, 0))) is matches
+
+
+def test_event_activates_only_a_partition_whose_version_has_no_instance() -> None:
+    service = shop(V1, mode=Mode.ORDERED)
+    snapshot = Snapshot(1, {"shop": service}, policies={"shop": Policy("shop", {1: 90, 2: 10})})
+
+    activated = [queue for partition in range(8) for queue in queues_to_activate(snapshot, SOURCE, partition)]
+
+    assert activated == [topology.partition_queue(QUEUE, 7)]
+
+
+def test_declarations_of_a_version_without_instances_survive_registry_data_loss() -> None:
+    snapshots = Continued()
+    snapshots.see(Snapshot(5, {"shop": shop(V1)}, epoch="a"), 0)
+
+    def declaring_after(service: ServiceRecord, now: float) -> set[int]:
+        snapshots.see(Snapshot(6, {"shop": service}, epoch="b"), now)
+        return {each.major for each in snapshots.picture.services["shop"].subscriptions}
+
+    assert declaring_after(shop(V1, declaring=()), 1) == {1, 2}
+    assert declaring_after(shop(V1, declaring=()), 1 + RETURN_WITHIN) == {2}
+    assert declaring_after(shop(V1, V2, declaring=()), 2 + RETURN_WITHIN) == set()
