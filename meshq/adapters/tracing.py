@@ -181,6 +181,7 @@ class OtelSpans:
     def _wait(self, parent: Parent, request: Request, topic: str, fetched: int, now: int) -> None:
         """The time of a requeue is unknown, so the wait of a retried or replayed message starts at its fetch."""
         since = sent_ms(request) if request.attempt == 1 and not request.replays else None
+        fetched = min(fetched, now)  # the offset to mesh time may have grown between their conversions
         began = fetched if since is None else min(since * 10**6, fetched)
         span = self._begin(parent, f"wait {topic}", SpanKind.INTERNAL, _of(request, topic), began)
         if span is not None:
