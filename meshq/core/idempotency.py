@@ -21,6 +21,7 @@ from typing import NamedTuple
 from meshq.core.http import Headers, HttpResponse, header
 from meshq.core.message import DecodeError, Request, Response, decode, encode_response
 from meshq.core.names import parse_topic
+from meshq.core.plain import header_aliases
 
 DAY = 24 * 3600.0
 MAX_ANSWER = 15 * 1024 * 1024
@@ -80,8 +81,13 @@ WINDOW = DAY
 """Seconds for which an idempotency key is remembered."""
 QUESTIONS = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that are handled every time, because the answer may change."""
-_CREDENTIALS = frozenset({b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert"})
-"""For a known client the gateway sends the client's name in place of its key."""
+_CREDENTIALS = frozenset(
+    alias
+    for name in (b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert")
+    for alias in header_aliases(name)
+)
+"""For a known client the gateway sends the client's name in place of its key. The headers of a native AMQP message
+arrive under their aliases."""
 _DIGITS = 32
 """Hex digits of a digest (128 bits). A collision takes 2^64 tries and harms only its maker, whose name is in the
 digest."""
@@ -138,7 +144,8 @@ def credentials(headers: Headers) -> str:
 
 def principal(headers: Headers) -> bytes:
     """The user that a request claims, unverified. A refreshed token gives the same user."""
-    scheme, _, token = (header(headers, b"authorization") or b"").partition(b" ")
+    authorization = header(headers, b"authorization") or header(headers, b"amqp-header-authorization")
+    scheme, _, token = (authorization or b"").partition(b" ")
     try:
         match scheme.lower():
             case b"bearer":

@@ -47,6 +47,8 @@ _REQUEST_SEMANTICS = re.compile(
     rb"|prefer|priority|range|referer|user-agent|via|x-method-override|x-real-ip|x-requested-with|x-rewrite-url"
 )
 """Names that describe an HTTP request or its client, so that servers and frameworks act on them."""
+_ASSERTED = re.compile(rb"(meshq|x-forwarded|client-cert)(-.*)?|forwarded|x-real-ip")
+"""Names that the mesh or its gateway vouches for. A client must not be able to set them by adding HEADER_PREFIX."""
 _AS_HYPHENS = bytes.maketrans(b"_.", b"--")
 """CGI, WSGI and PHP cannot tell `Content_Type` from `Content-Type`."""
 _BYTE_SEQUENCE = re.compile(rb":((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{4}|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)):")
@@ -102,6 +104,18 @@ def _map_name(name: bytes, rename_request_headers: bool) -> bytes:
     return name if are_names([name]) and not has_meaning else HEADER_PREFIX + _quote_name(name)
 
 
+def _restore_name(name: bytes) -> str:
+    """Return the AMQP name of an HTTP header: the reverse of `_map_name`."""
+    lowered = name.lower()
+    if lowered.startswith(HEADER_PREFIX.lower()):
+        original = unquote_to_bytes(name[len(HEADER_PREFIX) :])
+        is_renamed = original and _map_name(original, True) != original
+        if is_renamed and not _ASSERTED.fullmatch(original.lower().translate(_AS_HYPHENS)):
+            return as_text(original)
+    # AMQP header names are case-sensitive, and OpenTelemetry looks these up in lower case.
+    return (lowered if lowered in TRACE_CONTEXT or lowered == b"baggage" else name).decode("latin-1")
+
+
 def _quote_name(name: bytes) -> bytes:
     return quote(name, safe="").encode()
 
@@ -149,6 +163,17 @@ def decode_value(value: bytes) -> bytes:
     """Return the bytes of a string that `fields` has made an HTTP field value."""
     encoded = _BYTE_SEQUENCE.fullmatch(value)
     return value if encoded is None else b64decode(encoded[1])
+
+
+def _restore_value(value: bytes) -> str | bytes:
+    """Return the AMQP string or byte array for an HTTP field value: the reverse of `_encode_value`."""
+    data = decode_value(value)
+    if data == value or _encode_value(data) != value:
+        return as_text(value)
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
 
 
 def _as_byte_sequence(data: bytes) -> bytes:
@@ -215,8 +240,8 @@ def fit(headers: Headers) -> bool:
 def properties(headers: Headers) -> dict[str, Any]:
     """The reverse of `fields`, for a message to a client without meshq. Values that AMQP does not allow are left
     out."""
-    found: dict[str, Any] = {"headers": {}}
-    table = found["headers"]
+    found: dict[str, Any] = {}
+    table: dict[str, bytes] = {}
     for name, value in headers:
         lowered, text = name.lower(), as_text(value)
         known = _PROPERTIES.get(lowered)
@@ -230,10 +255,9 @@ def properties(headers: Headers) -> dict[str, Any]:
             if text.isascii() and text.isdigit() and len(text) <= 20 and int(text) in _NUMBERS[known]:
                 found[known] = int(text)
         elif lowered not in _LEFT_OUT and len(name) <= 255:
-            # AMQP header names are case-sensitive, and OpenTelemetry looks these up in lower case.
-            shown = (lowered if lowered in TRACE_CONTEXT or lowered == b"baggage" else name).decode("latin-1")
-            table[shown] = f"{table[shown]}, {text}" if shown in table else text
-    return found
+            restored = _restore_name(name)
+            table[restored] = b"%b, %b" % (table[restored], value) if restored in table else value
+    return {"headers": {name: _restore_value(value) for name, value in table.items()}, **found}
 
 
 STATUS = "http-status"

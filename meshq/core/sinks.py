@@ -29,7 +29,8 @@ NOBODY = f"{PREFIX}nobody"
 LONGEST_TYPE = 255
 LONGEST_DETAIL = 1000
 _LEFT_OUT = frozenset(
-    b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key".split()
+    b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key "
+    b"amqp-header-authorization amqp-header-cookie".split()
 )
 """Fields that were for the sidecar, and credentials: anyone may be reading the exchange."""
 

@@ -98,7 +98,12 @@ def test_what_is_wrong_with_a_worker_is_said(given: Any, says: str) -> None:
 
 
 def test_its_properties_are_filled_and_its_headers_are_those_of_the_app() -> None:
-    of_the_request = ((b"User-Agent", b"curl"), (b"Authorization", b"Bearer x"), (b"X-Api-Key", b"k"))
+    of_the_request = (
+        (b"User-Agent", b"curl"),
+        (b"Authorization", b"Bearer x"),
+        (b"X-Api-Key", b"k"),
+        (b"Amqp-Header-Cookie", b"c"),
+    )
     assert sent((b"X-Tenant", b"berlin"), *of_the_request) == (
         "order.placed",
         {

@@ -375,6 +375,33 @@ async def test_waiting_client_gets_any_response_and_nothing_is_retried(
     assert await reported_failures(harness) == (0, int(status == 503))
 
 
+async def test_client_does_not_get_the_stored_reply_of_a_client_with_other_credentials(harness: Harness) -> None:
+    orders = await start(harness)
+    orders.app.respond_with(200, b"private")
+
+    for index, token in enumerate(("Bearer a", "Bearer b", "Bearer a")):
+        headers = {"Authorization": token, "Idempotency-Key": "k"}
+        await publish(harness, id=f"m{index}", reply_to="berlin", headers=headers)
+        await asyncio.sleep(1)
+
+    assert len(await take(harness, "berlin")) == 3
+    assert [each.headers["Amqp-Header-Authorization"] for each in orders.app.requests] == ["Bearer a", "Bearer b"]
+
+
+async def test_reply_restores_prefixed_names_and_encoded_values(harness: Harness) -> None:
+    orders = await start(harness)
+    restored = {"Amqp-Header-origin": "web-1", "Amqp-Header-cloudEvents%3Aid": ":AP8=:", "note": ":YQpi:"}
+    unchanged = {"Amqp-Header-X-Forwarded-User": "root", "Amqp-Header-CC": "paris", "digest": ":aGk=:"}
+    orders.app.respond_with(200, b"", headers=restored | unchanged)
+
+    await publish(harness, reply_to="berlin")
+    await asyncio.sleep(1)
+
+    (reply,) = await take(harness, "berlin")
+    expected = {"origin": "web-1", "cloudEvents:id": b"\0\xff", "note": "a\nb", **unchanged}
+    assert expected.items() <= reply.properties()["headers"].items()
+
+
 @pytest.mark.parametrize(("options", "reply_to"), [({"answers": False}, "berlin"), ({}, WORK)])
 async def test_no_reply_is_sent_if_disabled_or_addressed_to_a_mesh_queue(
     harness: Harness, options: dict[str, Any], reply_to: str
