@@ -30,8 +30,6 @@ LARGE_RESPONSE_BYTES = 64 * 1024
 """A stored response above this size counts as large."""
 MAX_BESIDE_BODY = 128 * 1024
 """Bytes of an encoded answer besides its body. The HTTP adapters take at most 64 KiB of fields."""
-MAX_RESULT = 4 * 1024 * 1024
-"""The largest body of a stored result: the default of MESHQ_MAX_BODY."""
 
 
 class Keeping(NamedTuple):
@@ -63,7 +61,7 @@ def has_room(size: int, own: int, total: int, room: int) -> bool:
 
 
 def kept_answer(encoded: bytes) -> bool:
-    """Whether to store this answer."""
+    """Whether to store this response, or this result of a durable call."""
     return 0 < len(encoded) <= MAX_ANSWER + MAX_BESIDE_BODY
 
 
@@ -71,10 +69,6 @@ def response_quota(size: int, room: int) -> int:
     """The part of `room` that is available to a response of `size` bytes. Large responses leave a quarter free.
     Otherwise a few dozen of them would keep all small responses and results out of the store for a day."""
     return room * 3 // 4 if size > LARGE_RESPONSE_BYTES else room
-
-
-def kept_result(encoded: bytes) -> bool:
-    return 0 < len(encoded) <= MAX_RESULT + MAX_BESIDE_BODY
 
 
 WINDOW = DAY

@@ -25,7 +25,7 @@ import msgpack
 
 from meshq.adapters.embedded.file import DiskFile, Statement
 from meshq.adapters.sqlite import OnCommit
-from meshq.core.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, kept_result, response_quota
+from meshq.core.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, response_quota
 from meshq.ports import Clock, LastTry, Once, OnceState, RequestRecord, StoreAway
 from meshq.tasks import nothing, settle
 
@@ -235,7 +235,7 @@ class EmbeddedStore:
         known = self._get(name, _Request)
         if known is None or known.status is None or known.status >= 400:
             self._drop(f"result:{caller}:{ident}")
-            if kept_result(result) and self._room_for(result, caller, keeping.room):
+            if kept_answer(result) and self._room_for(result, caller, keeping.room):
                 self._put(f"result:{caller}:{ident}", result, keeping.result, on_disk=True)
             longer = keeping.tombstone if self._tombstones < keeping.tombstones else 0.0
             until_ms = self._after(keeping.result)

@@ -15,8 +15,8 @@ In a cluster only keys with the same {...} are on one server. So room is reserve
 afterwards. If the write fails, the room stays reserved until it expires. Content is counted for up to ten minutes
 longer than it is kept (room.lua). So the limit holds, but some room may lie unused.
 
-Large responses are transferred one at a time, on a second connection that is opened on first use. In a shared round
-trip they would delay all other operations, and concurrent duplicates would exceed the size limit of a reply.
+Large responses and results are transferred one at a time, on a second connection that is opened on first use. In a
+shared round trip they would delay all other operations, and concurrent reads would exceed the size limit of a reply.
 
 Everything expires by Redis's own clock."""
 
@@ -29,7 +29,7 @@ from uuid import uuid4
 from meshq.adapters.redis.batching import RedisTurns
 from meshq.adapters.redis.connecting import Tls
 from meshq.adapters.redis.url import Password, parse
-from meshq.core.idempotency import LARGE_RESPONSE_BYTES, WINDOW, Keeping, Key, kept_answer, kept_result, response_quota
+from meshq.core.idempotency import LARGE_RESPONSE_BYTES, WINDOW, Keeping, Key, kept_answer, response_quota
 from meshq.ports import LastTry, Once, OnceState, RequestRecord, StoreAway
 
 logger = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ class RedisStore:
         match OnceState(state.decode()):
             case OnceState.DONE if more[0].startswith(REFERENCE):
                 status, _, response_id = more[0].removeprefix(REFERENCE).decode().partition(":")
-                answer = await self._transfer("get", key, response_id)
+                (answer,) = await self._transfer("get", key.service, [self._response_key(key, response_id)], ())
                 return Once(OnceState.DONE, answer) if answer else Once(OnceState.NOT_KEPT, status=int(status))
             case OnceState.DONE:
                 return Once(OnceState.DONE, answer=more[0])
@@ -101,7 +101,7 @@ class RedisStore:
         if len(kept) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
             try:
-                await self._transfer("put", key, response_id, kept, _ms(window))
+                await self._transfer("put", key.service, [self._response_key(key, response_id)], (kept, _ms(window)))
                 kept = b"%b%d:%b" % (REFERENCE, status, response_id.encode())
             except StoreAway as error:  # the key is still completed, or a duplicate would be processed again
                 logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(kept), error)
@@ -113,10 +113,9 @@ class RedisStore:
             if response_id:  # nothing refers to the response, so it expires immediately
                 self._turns.tell("put", key.service, [self._response_key(key, response_id)], (b"", 1))
 
-    async def _transfer(self, script: str, key: Key, response_id: str, *args: object) -> Any:
+    async def _transfer(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> list[Any]:
         async with self._transfer_lock:
-            (reply,) = await self._transfers.call(script, key.service, [self._response_key(key, response_id)], args)
-        return reply
+            return await self._transfers.call(script, slot, keys, args)
 
     def _response_key(self, key: Key, response_id: str) -> str:
         return f"{self._once(key)[0]}:{response_id}:response"
@@ -134,12 +133,13 @@ class RedisStore:
         keeping = self._keeping
         known = keeping.result + keeping.tombstone
         room = [("tombstones", 1, known, keeping.tombstones)]
-        if kept_result(result):
+        if kept_answer(result):
             room.append((BYTES, len(result), keeping.result, keeping.room))
         taken = await self._take(room, caller)
         kept = result if taken[1:] == [True] else b""
         args = (called, status, kept, _ms(keeping.result), _ms(known if taken[0] else keeping.result))
-        reply = self._turns.call("completed", caller, self._request(caller, ident), args)
+        call = self._transfer if len(kept) > LARGE_RESPONSE_BYTES else self._turns.call
+        reply = call("completed", caller, self._request(caller, ident), args)
         claim = self._claim(called, ident)
         self._turns.tell("settled", called, [claim, f"{claim}:try"], (_ms(keeping.settled),))
         (stored,) = await reply
@@ -147,7 +147,10 @@ class RedisStore:
             self._give_back(room, taken, caller)
 
     async def request(self, caller: str, ident: str) -> RequestRecord | None:
-        (known,) = await self._turns.call("request", caller, self._request(caller, ident))
+        keys = self._request(caller, ident)
+        (known,) = await self._turns.call("request", caller, keys, (LARGE_RESPONSE_BYTES,))
+        if known is True:  # the result is large
+            (known,) = await self._transfer("request", caller, keys, (0,))
         if not known:
             return None
         called, status, over, result = known

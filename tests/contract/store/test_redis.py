@@ -11,7 +11,7 @@ import pytest
 from meshq.adapters.redis.batching import MAX_ITEMS, MAX_WAITING
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.idempotency import MAX_RESULT, Keeping, Key
+from meshq.core.idempotency import LARGE_RESPONSE_BYTES, Keeping, Key
 from meshq.ports import Once, OnceState, RequestRecord, Store, StoreAway
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG, PATIENCE, RedisStoreBackend
@@ -272,11 +272,11 @@ async def test_one_script_call_does_not_grow_without_bound(stores: RedisStoreBac
 
 async def test_what_waits_is_bounded(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    result = bytes(MAX_RESULT)
-    calls = [store.completed("shop", f"r{n}", "orders", result, 200) for n in range(MAX_WAITING // MAX_RESULT + 2)]
+    result = bytes(LARGE_RESPONSE_BYTES)
+    calls = [store.completed("shop", f"r{n}", "orders", result, 200) for n in range(MAX_WAITING // len(result) + 2)]
     seen = await asyncio.gather(*calls, return_exceptions=True)
     refused = [said for said in seen if said is not None]
-    assert 1 <= len(refused) <= 3
+    assert 1 <= len(refused) <= 10
     assert all(isinstance(said, StoreAway) and "already waiting" in str(said) for said in refused)
     assert await store.request("shop", "r0") == RequestRecord(result, "orders")
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from meshq.core.idempotency import MAX_ANSWER, MAX_BESIDE_BODY, MAX_RESULT, Keeping, Key
+from meshq.core.idempotency import MAX_ANSWER, MAX_BESIDE_BODY, Keeping, Key
 from meshq.ports import LastTry, Once, OnceState, RequestRecord, Store
 from tests.contract.store.backends import LONG, SHORT, StoreBackend
 
@@ -349,13 +349,21 @@ async def test_beyond_the_bound_nothing_is_known_after_the_result(stores: StoreB
     assert seen == [RequestRecord(None, "orders", expired=True)] * 2 + [None]
 
 
+@pytest.mark.long
 async def test_the_largest_result_is_kept_and_of_a_larger_one_the_status(stores: StoreBackend) -> None:
     store = await stores.connect()
-    largest = random.Random(1).randbytes(MAX_RESULT + MAX_BESIDE_BODY)
+    largest = random.Random(1).randbytes(MAX_ANSWER + MAX_BESIDE_BODY)
     await store.completed("shop", "r1", "orders", largest, 200)
     await store.completed("shop", "r2", "orders", largest + b"x", 201)
     assert await store.request("shop", "r1") == RequestRecord(largest, "orders")
     assert await store.request("shop", "r2") == RequestRecord(None, "orders", status=201)
+
+
+async def test_concurrent_polls_all_get_a_result_above_the_default_body_limit(stores: StoreBackend) -> None:
+    store, result = await stores.connect(), bytes(5 * 2**20)
+    await store.completed("shop", "r1", "orders", result, 200)
+    records = await asyncio.gather(*(store.request("shop", "r1") for _ in range(4)))
+    assert all(record == RequestRecord(result, "orders") for record in records)
 
 
 # --- started or cancelled -------------------------------------------------------------------------------------------------------
