@@ -9,7 +9,7 @@ import typer
 from meshq.cli import tables
 from meshq.cli.asking import reached
 from meshq.cli.exits import FAILED, leave
-from meshq.cli.given import Data, Fields, checked, duration_option, headers_and_body, reject_ignored
+from meshq.cli.given import Data, Fields, checked, duration_option, headers_and_body
 from meshq.cli.show import ControlUrl, Format, format_option, write
 from meshq.core.http import HttpRequest, HttpResponse, are_names, error_code, header
 from meshq.core.names import parse_event
@@ -66,9 +66,6 @@ def call(
     """
     request = request_of(path, method, data, headers)
     if durable:
-        reject_ignored(
-            "with --async, which does not wait; Meshq-Deadline limits a durable call", {"--timeout": timeout}
-        )
         request.headers.append((b"Prefer", b"respond-async"))
     elif output is not None:
         raise typer.BadParameter("needs --async: without it the app's answer is printed unchanged", param_hint="-o")

@@ -267,7 +267,11 @@ def _sidecar(block: Any, document: Document, app: int, faults: list[SettingFault
             hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
             errors.append(SettingFault("", f"no such setting{hint}"))
         elif name in SHARED_KEYS:
-            errors.append(SettingFault("", f"all apps share it: set `{SHARED_KEYS[name]}:` at the top of the file"))
+            shared_key = SHARED_KEYS[name]
+            shared = document.at(shared_key) or MeshFile.model_fields[shared_key].default
+            if str(value).removesuffix(":") != str(shared).removesuffix(":"):  # `embedded` has two spellings
+                message = f"differs from `{shared_key}:` at the top of the file, which all apps share: set it there"
+                errors.append(SettingFault("", message))
         else:
             values |= read_values({name: value}, errors)
             lines[name] = document.line((*base, key))

@@ -299,7 +299,8 @@ apps:
     sidecar: {{appTimeout: 10m, appConcurrency: 1}}
 ```
 
-- `mesh`, `brokerUrl` and `registryUrl` are errors, because all apps share them. Set them at the top of the file.
+- `mesh`, `brokerUrl` and `registryUrl` are the same as `mesh`, `broker` and `registry` at the top of the file. All
+  apps share them, so a different value is an error.
 - `service`, `serviceVersion`, `appPort`, `appHealth`, `port`, `intercept` and `subscribe` are the same as the app's
   `service`, `version`, `port`, `health`, `sidecarPort`, `intercept` and `subscribe`. Two different values are an error.
 - Paths are relative to the directory of the file.

@@ -483,6 +483,12 @@ def test_app_gets_the_tokens_of_its_sidecar_and_the_sdk_variables_of_the_environ
     assert [unit.environment[f"MESHQ_{name}"] for name in ("TOKEN", "APP_TOKEN", "HEALTH_TIMEOUT")] == ["a", "b", "5s"]
 
 
+def test_sidecar_block_accepts_the_shared_settings_of_the_file() -> None:
+    (unit,) = plan(app("sidecar: {mesh: default, brokerUrl: 'embedded:', registryUrl: embedded}")).units
+
+    assert (unit.settings.mesh, unit.settings.broker_url) == ("default", "embedded:")
+
+
 @pytest.mark.parametrize(
     ("key", "value", "hint"),
     [

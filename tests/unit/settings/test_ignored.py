@@ -122,7 +122,6 @@ def test_test_mesh_rejects_settings_without_effect() -> None:
     ("command", "option"),
     [
         ("drain orders-1 --timeout 5s", "--timeout"),
-        ("call orders --async --timeout 5s", "--timeout"),
         ("check --pods 5", "--pods"),
         ("subscriptions orders --dry-run", "--dry-run"),
         ("subscriptions remove orders paid --watch", "--watch"),
