@@ -10,15 +10,14 @@ from meshq.control.overview import problems
 from meshq.control.overview.state import Overview
 from meshq.core import topology
 from meshq.core.definitions import as_object, counts_messages
-from meshq.core.findings import Finding, Health, good, lasting, some, unless
+from meshq.core.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, Finding, Health, good, lasting, some, unless
 from meshq.core.units import counted
 
 LOSING = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """Settings of a policy that lose queues or messages."""
 LIMITS = ("max-length", "max-length-bytes")
-BROKER_CONNECTIONS, BROKER_CHANNELS, REDIS_CONNECTIONS = 2, 7, 5
-"""Per sidecar whose app serves one major version. docs/deploying.md, "What a mesh takes of the broker", lists what adds
-to these."""
+REDIS_CONNECTIONS = 5
+"""Per sidecar."""
 CLOCKS_APART = 30
 """The most seconds that the clock of Redis may differ from this machine's."""
 

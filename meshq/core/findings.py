@@ -6,6 +6,10 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import NamedTuple
 
+BROKER_CONNECTIONS, BROKER_CHANNELS = 2, 7
+"""Per sidecar whose app serves one major version. docs/deploying.md, "What a mesh takes of the broker", lists what adds
+to these."""
+
 
 class Health(Enum):
     GOOD = "√"

@@ -22,9 +22,10 @@ from meshq.adapters.amqp.sizes import PRECONDITION_FAILED
 from meshq.adapters.amqp.topology import ACCESS_REFUSED
 from meshq.adapters.amqp.url import AmqpUrl, explain
 from meshq.core import topology
-from meshq.core.findings import Finding, Health, good
+from meshq.core.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, Finding, Health, good
 from meshq.ports import QueueStats
 
+Connect = Callable[[], Awaitable[FastConnection]]
 ListQueues = Callable[[], Awaitable[list[QueueStats]]]
 
 MAX_BODY_BYTES = 4 * 2**20
@@ -55,7 +56,7 @@ async def probe_broker(url: AmqpUrl, tls: ssl.SSLContext | None, statistics: Map
     """
     connect = partial(_connect, url, tls)
     try:
-        probe = _Probe(await connect(), url.user)
+        probe = _Probe(await connect(), connect, url.user)
     except ConnectionError as error:
         return [Finding(Health.BAD, "cannot connect over AMQP", str(error))]
     try:
@@ -82,7 +83,7 @@ async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
     raise ConnectionError("; ".join(errors))
 
 
-async def _delete(connect: Callable[[], Awaitable[FastConnection]], declared: list[tuple[str, str]]) -> list[str]:
+async def _delete(connect: Connect, declared: list[tuple[str, str]]) -> list[str]:
     """Delete these (kind, name) pairs, the latest first. Returns the names that may remain."""
     remaining = {name for _, name in declared}
     with suppress(ConnectionError):
@@ -92,13 +93,15 @@ async def _delete(connect: Callable[[], Awaitable[FastConnection]], declared: li
                 channel = await Channel.open(connection)
                 await channel.call(getattr(channel.inner, f"{kind}_delete"), **{kind: name})
                 remaining.discard(name)
+                await _close(channel)
         await say_goodbye(connection, GOODBYE_TIMEOUT)
     return sorted(remaining)
 
 
 class _Probe:
-    def __init__(self, connection: FastConnection, user: str) -> None:
+    def __init__(self, connection: FastConnection, connect: Connect, user: str) -> None:
         self.connection = connection
+        self._connect = connect
         self.declared: list[tuple[str, str]] = []
         """("queue" or "exchange", name) of everything that may exist on the broker."""
         self._user = user
@@ -145,6 +148,11 @@ class _Probe:
                 self._replay,
                 "`replay` subscriptions and event logs need streams: rabbitmqctl enable_feature_flag stream_queue",
                 Health.WARNING,
+            ),
+            _Step(
+                f"open the {BROKER_CONNECTIONS} connections and {BROKER_CHANNELS} channels of a sidecar",
+                self._open_like_a_sidecar,
+                "raise channel_max in rabbitmq.conf, and the connection and channel limits of the user and virtual host",
             ),
         ]
         findings = []
@@ -216,6 +224,14 @@ class _Probe:
 
     async def _replay(self) -> None:
         await self._use_queue("stream", topology.log(_TOPIC).queues[0], arguments={"x-stream-offset": "first"})
+
+    async def _open_like_a_sidecar(self) -> None:
+        second = await self._connect()
+        try:
+            for _ in range(BROKER_CHANNELS):
+                await Channel.open(second)
+        finally:
+            await say_goodbye(second, GOODBYE_TIMEOUT)
 
     async def _use_queue(self, key: str, like: topology.Queue, **consume_options: Any) -> None:
         name = f"{self._prefix}.{key}"
@@ -289,7 +305,7 @@ class _Probe:
 
 
 async def _close(channel: Channel) -> None:
-    """Close the channel and wait for that, so that the probe never needs more than one."""
+    """Close the channel and wait for that, so that the other steps also work under a low channel limit."""
     channel.close()
     await asyncio.wait([channel.lost], timeout=GOODBYE_TIMEOUT)
 

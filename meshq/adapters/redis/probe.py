@@ -7,6 +7,7 @@ loads a copy under another name and deletes it again: a sidecar may start to use
 import asyncio
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgpack
@@ -18,6 +19,8 @@ from meshq.adapters.redis.url import FAILURES, RedisUrl, explain, is_generic_err
 from meshq.core.findings import Finding, Health, good, some
 
 TIMEOUT_SECONDS = 10.0
+LARGE_VALUE_BYTES = 4 * 2**20
+"""The default of MESHQ_MAX_BODY."""
 KEY = "<key>"
 COMMANDS = (
     "PING",
@@ -44,7 +47,9 @@ async def probe_redis(url: RedisUrl, tls: Tls | None, mesh: str) -> list[Finding
     probe = _Probe(link, url, mesh)
     try:
         findings = [await probe.commands()]
-        return findings if findings[0].health is not Health.GOOD else findings + await probe.functions()
+        if findings[0].health is Health.GOOD:
+            findings += [*await probe.functions(), await probe.large_value()]
+        return findings
     except FAILURES as error:
         raise OSError(explain(error, url, TIMEOUT_SECONDS)) from error
     finally:
@@ -92,6 +97,15 @@ class _Probe:
             return [self._finding("load and run meshq's functions", errors or await self._call_functions(self._name))]
         finally:
             await self._ask([self._command("DELETE", self._name)])
+
+    async def large_value(self) -> Finding:
+        """Send a value of the size of a stored response. Redis closes the connection if it exceeds a limit."""
+        operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
+        with suppress(*FAILURES):
+            if not await self._errors([RedisCommand(self._keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
+                return good(f"can {operation}")
+        hint = "raise proto-max-bulk-len and client-query-buffer-limit in redis.conf, or lower MESHQ_MAX_BODY"
+        return Finding(Health.WARNING, f"cannot {operation}", hint)
 
     def _command(self, subcommand: str, argument: str) -> RedisCommand:
         """A FUNCTION command for the server that runs `_call_functions`."""

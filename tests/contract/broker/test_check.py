@@ -81,6 +81,25 @@ def test_policy_that_hides_unroutable_messages_fails_the_check(rabbitmq: Cluster
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("limit", "value"), [("max-channels", 3), ("max-connections", 1)])
+def test_user_limit_below_the_needs_of_a_sidecar_fails_the_check(
+    rabbitmq: Cluster, vhost: str, redis_url: str, limit: str, value: int
+) -> None:
+    request, user = rabbitmq.management.request, f"limited-{limit}"
+    request("PUT", f"users/{user}", {"password": "secret", "tags": "administrator"})
+    try:
+        rabbitmq.management.permit(vhost, user, (".*", ".*", ".*"))
+        request("PUT", f"user-limits/{user}/{limit}", {"value": value})
+        environment = urls(rabbitmq, vhost, redis_url)
+        environment["MESHQ_BROKER_URL"] = f"amqp://{user}:secret@{environment['MESHQ_BROKER_URL'].partition('@')[2]}"
+        (error,) = errors(environment)
+    finally:
+        request("DELETE", f"users/{user}")
+    assert error["what"].startswith("cannot open the 2 connections and 7 channels")
+    assert created_objects(rabbitmq, vhost) == []
+
+
+@pytest.mark.long
 def test_broker_without_statistics_fails_the_check_unless_prometheus_has_them(redis_url: str) -> None:
     with own_rabbitmq(1, "management_agent.disable_metrics_collector = true") as broker:
         environment = urls(broker, "/", redis_url)

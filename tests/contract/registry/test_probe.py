@@ -80,6 +80,13 @@ async def test_unusable_server_is_an_error_with_a_remedy(options: dict[str, str]
 
 
 @pytest.mark.long
+async def test_server_that_rejects_large_values_causes_a_warning() -> None:
+    with own_redis({"proto-max-bulk-len": "1mb"}) as server:
+        (warning,) = await problems(server.url)
+    assert (warning.health, warning.what) == (Health.WARNING, "cannot transfer a value of 4 MiB")
+
+
+@pytest.mark.long
 async def test_cluster_and_sentinel_pass(redis_cluster: RedisCluster, redis_sentinel: Sentinel) -> None:
     assert await problems(redis_cluster.url) == []
     assert await problems(redis_sentinel.url) == []
