@@ -41,7 +41,7 @@ def misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, s
     """(variable, field of Settings) for each variable of an app that is, or looks like, a sidecar setting."""
     for variable in app_environment:
         if variable.startswith("MESHQ_") and variable not in APP_VARIABLES and variable not in OTHERS:
-            close = closest_variable(variable, VARIABLES)
+            close = closest_variable(variable, VARIABLES, cutoff=0.9)  # an app may have MESHQ_* names of its own
             if close:
                 yield variable, VARIABLES[close]
 

@@ -401,11 +401,11 @@ def read_yaml(path: Path, faults: list[SettingFault]) -> dict[str, Any]:
     return {}
 
 
-def closest_variable(variable: str, known: Iterable[str]) -> str:
-    """The known variable that `variable` is, or probably misspells; "" if none is close."""
+def closest_variable(variable: str, known: Iterable[str], cutoff: float = 0.8) -> str:
+    """The known variable that `variable` is, or probably misspells; "" if none has a similarity of `cutoff` (0 to 1)."""
     from difflib import get_close_matches  # only a misspelt setting pays for this import
 
-    return next(iter(get_close_matches(variable, list(known), n=1, cutoff=0.8)), "")
+    return next(iter(get_close_matches(variable, list(known), n=1, cutoff=cutoff)), "")
 
 
 def renewed(environment: Mapping[str, str], variable: str, setting: str) -> Callable[[], str] | None:

@@ -535,7 +535,7 @@ def test_setting_without_effect_causes_a_warning(more: str, environment: dict[st
 
 
 def test_variables_of_the_app_itself_cause_no_warning() -> None:
-    env = "env: {MESHQ_URL: a, MESHQ_TOKEN: b, MESHQ_APP_TOKEN: c, MESHQ_HEALTH_TIMEOUT: 1s, MESHQ_DEMO_COLOUR: red}"
+    env = "env: {MESHQ_URL: a, MESHQ_TOKEN: b, MESHQ_APP_TOKEN: c, MESHQ_HEALTH_TIMEOUT: 1s, MESHQ_APP_MODE: d, MESHQ_BOT_URL: e}"
 
     assert plan(app(env), {"MESHQ_CONTROL_URL": "http://h"}).warnings == ()
 
