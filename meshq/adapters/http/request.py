@@ -120,9 +120,12 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
     authority = _check_target(method, target, host)
     length = _length(lower, minor, limits)
     fields = FieldList()
+    parser = httptools.HttpRequestParser(fields)
+    if length == CHUNKED:  # the codings were checked above; httptools would reject a tab or a comma after them
+        parser.set_dangerous_leniencies(lenient_transfer_encoding=True)
     try:
         # httptools knows only some methods, so it gets a request line that it accepts.
-        httptools.HttpRequestParser(fields).feed_data(_ANY_LINE + raw[line.end() :])
+        parser.feed_data(_ANY_LINE + raw[line.end() :])
     except httptools.HttpParserUpgrade:
         pass
     except httptools.HttpParserError as error:
@@ -130,8 +133,8 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
     headers: Headers = fields
     if b" \r\n" in raw or b"\t\r\n" in raw:  # httptools leaves the space after a value
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
-    if host is None and authority is not None:  # HTTP/1.0: the target names the host (RFC 9112 section 3.2.2)
-        headers = [(b"Host", authority), *headers]
+    if authority is not None:
+        headers = [(b"Host", authority), *(field for field in headers if field[0].lower() != b"host")]
     keep_alive = minor == 1
     if b"\r\nconnection:" in lower:
         options = _list(_values(lower, b"\r\nconnection:"))
@@ -292,7 +295,8 @@ def _check_host(hosts: list[bytes], minor: int) -> bytes | None:
 
 
 def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | None:
-    """Returns the authority of an absolute-form target; None for the other forms."""
+    """Returns the authority of an absolute-form target if it differs from `host`, which it then replaces (RFC 9112
+    section 3.2.2); otherwise None."""
     if method == b"CONNECT":
         if not is_host(target) or _PORT.search(target) is None:
             raise MalformedRequest(400, f"the target of CONNECT must be host:port, not {_shown(target)}")
@@ -309,8 +313,8 @@ def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | N
     scheme, authority = absolute[1].lower(), absolute[2].lower()
     if not is_host(authority):
         raise MalformedRequest(400, f"the target's host {_shown(authority)} is not a host name with an optional port")
-    if host is not None and _without_default_port(authority, scheme) != _without_default_port(host, scheme):
-        raise MalformedRequest(400, f"the target's host {_shown(authority)} is not the Host header's {_shown(host)}")
+    if host is not None and _without_default_port(authority, scheme) == _without_default_port(host, scheme):
+        return None
     return authority
 
 
@@ -321,7 +325,9 @@ def _without_default_port(host: bytes, scheme: bytes) -> bytes:
 def _length(lower: bytes, minor: int, limits: Limits) -> int | None:
     lengths = _values(lower, b"\r\ncontent-length:")
     if b"\r\ntransfer-encoding:" in lower:
-        _check_codings(_list(_values(lower, b"\r\ntransfer-encoding:")), minor, bool(lengths))
+        # Empty list elements are ignored (RFC 9110 section 5.6.1.2), but not an empty header: a proxy may read only it.
+        values = [value.strip(b", \t") for value in _values(lower, b"\r\ntransfer-encoding:")]
+        _check_codings(_list(values), minor, bool(lengths))
         return CHUNKED
     return _check_lengths(lengths, limits)
 

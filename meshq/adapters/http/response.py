@@ -178,7 +178,7 @@ class ResponseReader:
                 if self._head_only or self.status == 304:  # it describes a body that is not there
                     self._headers.append((name, value))
             elif lower == b"transfer-encoding":
-                codings.append(value.lower())
+                codings.append(value.lower().strip(b", \t"))
             elif lower == b"connection":
                 options += [option.strip(b" \t") for option in value.lower().split(b",")]
             else:

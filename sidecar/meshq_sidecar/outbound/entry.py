@@ -151,8 +151,7 @@ class Outbound:
             )
 
     def _by_proxy(self, exchange: Exchange, carried: Carried, target: bytes) -> None:
-        """An absolute-form target: its authority names the destination (the server has checked that Host is the
-        same)."""
+        """An absolute-form target: its authority names the destination (the server has set Host to match)."""
         url = _url(target)
         name, port = url.hostname or "", url.port or 80
         if {name, f"{name}:{port}"} & self._passed:

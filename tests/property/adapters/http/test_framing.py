@@ -108,9 +108,25 @@ def test_result_does_not_depend_on_the_split(
     assert {read([raw[:at], raw[at:]]) for at in range(1, len(raw))} == {expected}
 
 
-def test_http_10_request_without_host_gets_the_host_of_its_absolute_target() -> None:
+@pytest.mark.parametrize(
+    ("rest", "host"),
+    [
+        (b"HTTP/1.0", b"shop.example:80"),
+        (b"HTTP/1.1\r\nHost: other.example", b"shop.example:80"),
+        (b"HTTP/1.1\r\nHost: shop.example:81", b"shop.example:80"),
+        (b"HTTP/1.1\r\nHost: Shop.example", b"Shop.example"),
+    ],
+)
+def test_absolute_target_replaces_a_different_host(rest: bytes, host: bytes) -> None:
     reader = RequestReader(LIMITS)
-    reader.feed(b"GET http://shop.example:8080/a HTTP/1.0\r\n\r\n")
+    reader.feed(b"GET http://shop.example:80/a %b\r\n\r\n" % rest)
     request = reader.next()
     assert request is not None
-    assert request[0].headers == [(b"Host", b"shop.example:8080")]
+    assert request[0].headers == [(b"Host", host)]
+
+
+@pytest.mark.parametrize("value", [b"chunked\t", b",chunked", b"Chunked , ,"])
+def test_transfer_encoding_may_have_whitespace_and_empty_elements(value: bytes) -> None:
+    message = b"Transfer-Encoding: %b\r\n\r\n3\r\nabc\r\n0\r\n\r\n" % value
+    assert read_request([b"POST / HTTP/1.1\r\nHost: a\r\n" + message]) == b"abc"
+    assert read_response([b"HTTP/1.1 200 OK\r\n" + message]) == b"abc"
