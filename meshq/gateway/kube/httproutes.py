@@ -155,6 +155,8 @@ def _covering_conditions(match: Object) -> Conditions:
 
     def exact_values(key: str, part: Literal["header", "query"]) -> Iterator[tuple[bytes, bytes]]:
         for each in match.get(key) or ():
+            if "name" not in each or "value" not in each:
+                continue
             name = (each["name"].lower() if part == "header" else each["name"]).encode()
             if each.get("type", "Exact") == "Exact":
                 yield name, each["value"].encode()
