@@ -1,7 +1,8 @@
 """Decides which annotations the gateway can ignore without widening access.
 
 Ingress controllers take authentication, allow-lists and arbitrary proxy configuration from annotations, and no list of
-those is ever complete. So an annotation counts as a restriction unless it is known to be harmless.
+those is ever complete. So a controller's annotation counts as a restriction unless it is known to be harmless. Any
+other annotation counts as one only if it suggests access control, because unrelated tools annotate live objects.
 """
 
 import re
@@ -22,27 +23,49 @@ _TOOL_DOMAINS = _any_of(r"""
     backstage\.io a8r\.io gethomepage\.dev hajimari\.io checkov\.io kube-linter\.io
     telepresence\.getambassador\.io
 """)
-_DESCRIPTIVE_WORDS = _any_of("""
-    owners? team contact maintainers? description notes? comment docs documentation runbook repo repository commit
-    revision version ticket cost-center managed-by created-by
-""")
 _METADATA = re.compile(
     _any_of(rf"""
         ([^/]+\.)?{_TOOL_DOMAINS}/.+
         kubernetes\.io/(change-cause|description|tls-acme)
         ingressclass\.kubernetes\.io/is-default-class
         ingress\.kubernetes\.io/(backends|(https-)?forwarding-rule|(https-)?target-proxy|url-map)
-        [^/.]+
+        checksum/.+
     """)
 )
-"""Keys that do not configure a proxy. Kubernetes reserves keys without a prefix for users' own purposes."""
-_DESCRIPTIVE = re.compile(rf"[^/]+/{_DESCRIPTIVE_WORDS}|[^/.]+/.+")
-"""Users' own keys: a descriptive name, or a prefix that is not a domain, as in `checksum/config`."""
-_PROXY = re.compile(
+"""Keys of well-known tools, which ask nothing of a proxy."""
+_CONTROLLER = re.compile(
     r"[^/]*(ingress|nginx|traefik|haproxy|konghq|contour|apisix|ambassador|skipper|f5\.com|citrix|pomerium|ngrok).*"
     r"|.*/(backend-config|skipper-.*)"
 )
 """Keys of well-known ingress controllers."""
+_EDGE_DOMAINS = _any_of(r"""
+    kubernetes\.io k8s\.io gke\.io google\.com amazonaws\.com k8s\.aws azure\.com azure\.io oraclecloud\.com
+    alibabacloud\.com ibm\.com openshift\.io vmware\.com cloudflare\.com tailscale\.com istio\.io cilium\.io
+    envoyproxy\.io solo\.io kgateway\.dev higress\.io kuadrant\.io tyk\.io gravitee\.io bunkerweb\.io appscode\.com
+    zalando\.org openappsec\.io
+""")
+_EDGE = re.compile(rf"([^/]+\.)?{_EDGE_DOMAINS}/.+")
+"""Keys of load balancers, meshes and API gateways. On a Service, these configure traffic that is not the gateway's."""
+_DESCRIPTIVE_NAMES = _any_of("""
+    owners? team (.*-)?contact maintainers? description docs documentation runbook revision version
+    (created|generated|managed)-by
+""")
+_DESCRIPTIVE = re.compile(f".*/{_DESCRIPTIVE_NAMES}")
+"""Keys that are harmless under any prefix, such as `security.example.com/owner`."""
+_ACCESS_STEMS = _any_of(r"""
+    auth(?!or(s|ed)?\b) allow deny white-?list black-?list block-?list cidr source-?range oidc openid jwt saml ldap
+    log-?in sign-?in passw credential api-?key tls ssl https firewall secur protect guard restrict permi enforce
+    middleware snippet rewrite redirect captcha entrypoint
+""")
+_ACCESS_WORDS = _any_of("access acls? sso mfa iap waf vpn csrf hmac rbac polic(y|ies) (rate)?limits?")
+_ACCESS_NAME_WORDS = _any_of("""
+    ips? roles? users groups secrets? tokens? certs? certificates? ca private internal public exposed? visibility
+    scheme plugins? filters? block(ed)? require[sd]? verify trusted geo countries networks? only
+""")
+"""These count only after the prefix, because domains such as `internal.example.ca` contain them too."""
+_ACCESS_KEY = re.compile(rf"{_ACCESS_STEMS}|\b{_ACCESS_WORDS}\b|\b{_ACCESS_NAME_WORDS}\b(?!.*/)")
+_ADDRESS_RANGE = re.compile(r"\b([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]|::/[0-9]")
+_WORD_BREAK = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
 _TUNING = re.compile(
     _any_of(r"""
         (proxy-)?(connect|read|send|request|response|write)-timeout=.* timeout-(connect|server|client|tunnel|queue)=.*
@@ -111,13 +134,22 @@ def review_annotations(
     for key, value in sorted(annotations.items()):
         if _METADATA.fullmatch(key) or any(fnmatchcase(key, pattern) for pattern in ignored_patterns):
             continue
-        if not _PROXY.fullmatch(key) and (proxy_keys_only or _DESCRIPTIVE.fullmatch(key)):
+        if proxy_keys_only and not _CONTROLLER.fullmatch(key):
             continue
         setting = f"{key.rpartition('/')[2]}={value.strip().lower()}"
-        if _TUNING.fullmatch(setting):
+        if _TUNING.fullmatch(setting) or not _may_restrict(key, value):
             review.ignored.append(key)
         elif _HTTPS_ONLY.fullmatch(setting):
             review.https_only.append(key)
         else:
             review.unsupported.append(key)
     return review
+
+
+def _may_restrict(key: str, value: str) -> bool:
+    if _CONTROLLER.fullmatch(key):
+        return True
+    if _DESCRIPTIVE.fullmatch(key):
+        return False
+    words = _WORD_BREAK.sub("-", key).lower()
+    return bool(_EDGE.fullmatch(key) or _ACCESS_KEY.search(words) or _ADDRESS_RANGE.search(value))

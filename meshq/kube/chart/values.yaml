@@ -82,7 +82,7 @@ gateway:
   kubernetes: false
   # Whether each Gateway then has an address of its own. The gateway gets the right to make, change and delete Services beside it.
   servicePerGateway: false
-  # Annotation keys that do not restrict access, such as ["example.com/*"]. Objects with other unknown annotations are not served.
+  # Annotation keys that the gateway takes for access restrictions, but that are harmless, such as ["example.com/*"].
   ignoredAnnotations: []
   # The name of a Secret with a certificate for listeners: {cert: /etc/meshq-tls/tls.crt, key: /etc/meshq-tls/tls.key}
   tlsSecret: ""

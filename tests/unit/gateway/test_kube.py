@@ -554,7 +554,12 @@ def ingress(
         "traefik.ingress.kubernetes.io/router.entrypoints=internal",
         "alb.ingress.kubernetes.io/scheme=internal",
         "konghq.com/plugins=login",
+        "route.openshift.io/termination=passthrough",
         "unknown.example/guard=on",
+        "unknown.example/sourceIPs=office",
+        "unknown.example/from=10.0.0.0/8",
+        "custom/auth-url=http://login",
+        "auth-type=basic",
     ],
 )
 def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annotation: str) -> None:
@@ -564,13 +569,14 @@ def test_ingress_with_unknown_annotation_rejects_its_paths_and_reports_it(annota
     assert [(name_of(each.of)[1], key in each.message) for each in found.warned] == [("staff", True)]
 
 
-def test_harmless_annotations_are_served_and_only_proxy_settings_are_reported() -> None:
-    metadata = ("meta.helm.sh/release-name", "checksum/config", "example.com/owner", "note", "corp.example/x")
+def test_harmless_annotations_are_served_and_reported_unless_their_tool_is_known() -> None:
+    known = ("meta.helm.sh/release-name", "checksum/secret", "corp.example/auth")
+    unknown = ("internal.example.ca/build-id", "example.com/author", "note", "security.example.com/owner")
     tuning = {NGINX + "proxy-read-timeout": "60", NGINX + "whitelist-source-range": "0.0.0.0/0,::/0"}
     settings = SHARED.model_copy(update={"ignored_annotations": ("corp.example/*",)})
-    found = made(ingress("site", "/", dict.fromkeys(metadata, "x") | tuning), settings=settings)
+    found = made(ingress("site", "/", dict.fromkeys(known + unknown, "x") | tuning), settings=settings)
     assert outcome(found, "/") == "orders"
-    assert [each.message.split()[1] for each in found.warned] == list(tuning)
+    assert {each.message.split()[1] for each in found.warned} == {*unknown, *tuning}
 
 
 def test_https_only_annotation_never_serves_plain_http() -> None:
@@ -650,6 +656,7 @@ def test_only_ingress_controller_annotations_on_a_service_reject(key: str, expec
         ("path: {value: /api}, queryParams: [{type: RegularExpression, name: q, value: a}]", "/api?q=a", "orders"),
         ("path: {value: /api/v1}, headers: [{type: RegularExpression, name: Role, value: a+}]", "/api/v1", "orders"),
         ("path: {value: /api/v1/admin}, cookies: [{name: a}]", "/api/v1/admin", "orders"),
+        ("path: {value: /api/v1/admin}, headers: [{name: Role}]", "/api/v1/admin", "orders"),
     ],
 )  # fmt: skip
 def test_unsupported_match_rejects_its_requests_despite_a_longer_prefix(
@@ -818,6 +825,23 @@ def test_events_are_recreated_after_kubernetes_has_deleted_them() -> None:
     clock = ManualClock()
     run(clock, scenario())
     assert len(messages) == 2 * len(set(messages)) > 0
+
+
+def test_follower_applies_the_reserved_host_of_an_invalid_listener() -> None:
+    objects = yaml.safe_load(f"{BASE}{GATEWAY}        - {{name: staff, port: 443, hostname: a.test, protocol: TLS}}")
+    applied: list[Sources] = []
+
+    class StaticApi(Quiet):
+        async def objects(self, path: str) -> tuple[list[Any], str]:
+            return objects.get(Kind(path).name, []), "1"
+
+    async def use(sources: Sources) -> None:
+        applied.append(sources)
+
+    file = Sources(Path("gateway.yaml"), config.parse("kubernetes: {service: infra/gateway}"))
+    clock = ManualClock()
+    run(clock, Follower(StaticApi(), clock, file, use, lambda cert, key: True).read())
+    assert (8443, "a.test") in applied[0].reserved_hosts
 
 
 class Growing(Quiet):
