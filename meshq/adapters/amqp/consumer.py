@@ -131,6 +131,9 @@ LAST_ACKS = 1.0
 """Seconds from the last acknowledgement until its channel closes. The channel tells a quorum queue of 32
 acknowledgements at a time. If it closes earlier, it loses the rest: closed at once after 300, it gave back 268
 acknowledged messages (3.10)."""
+COMMAND_WINDOW = 32
+"""Unconfirmed commands that a channel sends to a quorum queue before it buffers the rest (RabbitMQ's
+`quorum_commands_soft_limit`)."""
 LEAVES_WITHIN = 5.0
 """The most seconds from stopping a consumer of calls to cancelling it, if calls keep coming without using up its
 prefetch."""
@@ -244,11 +247,12 @@ class ChannelConsumer:
             self._cancel()
 
     async def left(self) -> None:
-        """After `stop`: wait for the cancellation, and until the broker knows the outcome of all late messages."""
+        """After `stop`: wait for the cancellation, and until the queue knows the outcome of all settled messages."""
         if self._leaving is not None:
             await asyncio.wait((self._leaving.over, self.channel.lost), return_when=asyncio.FIRST_COMPLETED)
-        if self._came_late and self.live:
-            await asyncio.sleep(LAST_ACKS)
+        if self.live:
+            self._settling.flush()
+            await asyncio.sleep(LAST_ACKS if self._came_late else self._settling.close_delay)
 
     def _leave(self, *, just_came: bool = False) -> None:
         """Cancel the consumer if no message is on its way. If that takes too long to find out, cancel it just after a
@@ -349,10 +353,11 @@ class ChannelConsumer:
             return
         self._closing = True
         self._settling.flush()
-        if self._in_order:  # the next consumer waits for the rest
-            self.channel.close()
+        # The next consumer of an `in_order` queue waits for this channel, so it closes as early as possible.
+        if delay := self._settling.close_delay if self._in_order else LAST_ACKS:
+            self._loop.call_later(delay, self.channel.close)
         else:
-            self._loop.call_later(LAST_ACKS, self.channel.close)
+            self.channel.close()
 
 
 _EXCHANGES = frozenset(["", *(exchange.name for exchange in shared().exchanges)])
@@ -398,6 +403,15 @@ class AckBatcher:
         self._due = False
         """Whether the next turn of the loop sends `_unsent`."""
         self._timer: asyncio.TimerHandle | None = None
+        self._sent_at: deque[float] = deque(maxlen=COMMAND_WINDOW)
+        """The event loop's time at each of the last frames."""
+
+    @property
+    def close_delay(self) -> float:
+        """Seconds until the channel can close without losing acknowledgements that were flushed (see LAST_ACKS)."""
+        if len(self._sent_at) < COMMAND_WINDOW:
+            return 0.0
+        return max(0.0, self._sent_at[0] + LAST_ACKS - asyncio.get_running_loop().time())
 
     def ack(self, tag: int, together: int = 1) -> None:
         """Send in the next turn once `together` acknowledgements are unsent, and after GATHER at the latest."""
@@ -413,7 +427,7 @@ class AckBatcher:
     def requeue(self, tag: int) -> None:
         # Send the earlier acknowledgements first: a later `multiple` would cover this tag.
         self.flush()
-        self._connection.write(frames.requeue(self._channel.number, tag))
+        self._write([frames.requeue(self._channel.number, tag)])
         self._settled.add(tag)
         self._advance()
 
@@ -430,6 +444,10 @@ class AckBatcher:
         if covered:
             out.append(frames.ack(self._channel.number, covered[-1], multiple=len(covered) > 1))
         out += [frames.ack(self._channel.number, tag, multiple=False) for tag in unsent if tag > self._low]
+        self._write(out)
+
+    def _write(self, out: list[bytes]) -> None:
+        self._sent_at.extend([asyncio.get_running_loop().time()] * len(out))
         self._connection.write(b"".join(out))
 
     def _advance(self) -> int:

@@ -239,6 +239,36 @@ async def test_a_cancelled_consumer_hands_over_in_order_once_it_has_settled_ever
     assert [delivery.redelivered for delivery in found[:2]] == [True] * 2
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mode", "disconnects"), [(Mode.EXCLUSIVE, False), (Mode.EXCLUSIVE, True), (Mode.SHARED, True)]
+)
+async def test_burst_of_acknowledgements_before_a_handover_is_not_lost(
+    backend: BrokerBackend, mode: Mode, disconnects: bool
+) -> None:
+    service = f"burst-{mode.value}-{int(disconnects)}"
+    wanted = subscription_topology(service, "all", "sensor.burst.v1", mode)
+    first, second = await connect(backend, wanted), await connect(backend, wanted)
+    queue = topology.subscription_queue(service, "all", "sensor.burst.v1")
+    held, after = Recorder[Delivery](), Recorder[Delivery]()
+    subscription = first.subscribe(queue, 200, held)
+    await confirm(second, *(event("sensor.burst.v1", body) for body in numbers(0, 200)))
+    oldest, *others = await held.count(200)
+    subscription.cancel()
+    second.subscribe(queue, 200, after)
+
+    for delivery in others:  # each needs its own frame while the oldest is unsettled
+        delivery.ack()
+    await asyncio.sleep(0)
+    oldest.ack()
+    if disconnects:
+        await first.close()
+
+    await confirm(second, event("sensor.burst.v1", b"next"))
+    await after.until(lambda seen: b"next" in bodies(seen))
+    assert bodies(after.seen) == [b"next"]
+
+
 async def test_messages_with_a_key_go_to_its_partition_and_stay_in_order(backend: BrokerBackend) -> None:
     base, keys = topology.subscription_queue("keyed", "paid", "order.paid.v1"), ["a", "b", "c", "d", "e", "f"]
     sender = await connect(backend, subscription_topology("keyed", "paid", "order.paid.v1", Mode.ORDERED))
