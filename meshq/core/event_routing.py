@@ -53,13 +53,13 @@ class EventRoutes:
     def __init__(self, service: ServiceRecord, policy: Policy, stopped: Collection[int] = ()) -> None:
         self._service = service
         self._policy = policy
-        self._stopped = stopped
+        self._stopped = frozenset(stopped)
         self._present = present_versions(service)
         self._declared: dict[str, list[Declaration]] = defaultdict(list)
         for declaration in service.subscriptions:
             for queue in declaration.queues(service.name) if declaration.major in service.majors else ():
                 self._declared[queue].append(declaration)
-        self._selected: dict[frozenset[int], Weights] = {}
+        self._selected: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
 
     def consumers(self, queue: str) -> Weights:
         """The versions that consume a durable subscription queue of this service, and their shares of its events.
@@ -72,10 +72,13 @@ class EventRoutes:
             return {}
         declared = self._declared.get(queue if parsed.major is None else parsed.base, ())
         declaring = frozenset(each.major for each in declared) or frozenset(self._service.majors)
-        if (weights := self._selected.get(declaring)) is None:
-            weights = self._selected[declaring] = dict(sorted(self._select(declaring).items()))
+        weights = self._weights(declaring, self._stopped)
         if parsed.partition is not None:
-            return {Shares(weights).at((2 * parsed.partition + 1) * DRAWS // (2 * topology.PARTITIONS)): 1}
+            # Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
+            # sidecars could leave a partition to each other forever.
+            draw = (2 * parsed.partition + 1) * DRAWS // (2 * topology.PARTITIONS)
+            owner = Shares(self._weights(declaring, frozenset())).at(draw)
+            return {owner if owner in weights else primary(weights): 1}
         if parsed.major is not None and parsed.major in weights:
             return {parsed.major: 1}
         if parsed.major is None and all(each.is_split for each in declared):
@@ -86,14 +89,22 @@ class EventRoutes:
         """The `consumers` that have no instance."""
         return self.consumers(queue).keys() - self._present
 
-    def _select(self, declaring: frozenset[int]) -> Weights:
+    def _weights(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
+        if (weights := self._selected.get((declaring, stopped))) is None:
+            weights = self._selected[declaring, stopped] = dict(sorted(self._select(declaring, stopped).items()))
+        return weights
+
+    def _select(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
         service, policy = self._service, self._policy
         # A newer version that also serves an older one (MESHQ_SERVES) has replaced it.
-        served = {major for each in service.instances if each.state not in AWAY for major in each.majors}
-        running = declaring - {*self._stopped, *served} | declaring & self._present
+        served_by = {
+            major: each.version.major for each in service.instances if each.state not in AWAY for major in each.majors
+        }
+        running = declaring - {*stopped, *served_by} | declaring & self._present
         if weighted := {major: weight for major, weight in policy.weights.items() if weight and major in declaring}:
             # A version without a weight gets nothing even if all others have stopped: it may be a failed canary.
-            return self._with_fallback(_restrict(weighted, running) or weighted, declaring)
+            successors = _restrict({served_by[major]: 1 for major in weighted if major in served_by}, declaring)
+            return self._with_fallback(_restrict(weighted, running) or successors or weighted, declaring)
         if service.current is not None and service.current.asleep:  # the scaling signals time its activation
             running |= declaring & {service.current.major}
         current = _restrict(shares(service, policy.current), running)

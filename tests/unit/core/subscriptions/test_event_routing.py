@@ -52,6 +52,7 @@ SELECTIONS: dict[str, tuple[ServiceRecord, dict[str, Any], tuple[int, ...], dict
     "no weight, although the others stopped": (shop(V1), {"weights": {1: 0, 2: 100}}, (2,), {2: 100}),
     "rolled back, then scaled to zero": (shop(), {}, (2,), {1: 1}),
     "served by a newer version": (shop(instance(2, majors=(1, 2))), {"current": 1}, (), {2: 1}),
+    "weight of a served version": (shop(instance(2, majors=(1, 2))), {"weights": {1: 100}}, (), {2: 1}),
     "fallback": (shop(V1, V3), FALLBACK, (), {1: 100}),
     "declarations lost": (shop(V1, declaring=()), {}, (), {1: 1}),
     "retired version": (shop(declaring=(1, 4)), {}, (), {1: 1}),
@@ -80,6 +81,17 @@ def test_partitions_are_divided_by_weight(weight: int, partitions: int) -> None:
     consumers = [routes.consumers(topology.partition_queue(QUEUE, partition)) for partition in range(8)]
 
     assert consumers == [{1: 1}] * (8 - partitions) + [{2: 1}] * partitions
+
+
+def test_only_the_partitions_of_a_stopped_version_move() -> None:
+    service, policy = shop(V2, V3, declaring=(1, 2, 3), mode=Mode.ORDERED), Policy("shop", {1: 37, 2: 25, 3: 38})
+
+    def owners(*stopped: int) -> list[int]:
+        routes = EventRoutes(service, policy, stopped)
+        return [major for p in range(8) for major in routes.consumers(topology.partition_queue(QUEUE, p))]
+
+    assert owners() == [1, 1, 1, 2, 2, 3, 3, 3]
+    assert owners(1) == [3, 3, 3, 2, 2, 3, 3, 3]
 
 
 @pytest.mark.parametrize(("weights", "expected"), [({1: 60, 2: 40}, 1), ({1: 50, 2: 50}, 2)])
