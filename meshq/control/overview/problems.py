@@ -78,9 +78,12 @@ def _servers(overview: Overview) -> Iterator[MeshProblem]:
 
 def _topics(overview: Overview) -> Iterator[MeshProblem]:
     for name, topic in overview["topics"].items():
+        unconsumed: dict[object, list[Mapping[str, Any]]] = {}
         for queue in topic["queues"]:
             if queue["kind"] in WORK and queue["ready"] and queue["consumers"] == 0:
-                yield _nobody(name, queue, overview)
+                unconsumed.setdefault(subscription_of(queue["queue"]) or queue["queue"], []).append(queue)
+        for queues in unconsumed.values():
+            yield _nobody(name, queues, overview)
         if topic["consumers"] and topic["waiting"] and (topic["oldestAgeSeconds"] or 0) > OLD_SECONDS:
             yield MeshProblem(
                 f"behind:{name}",
@@ -95,10 +98,11 @@ def _topics(overview: Overview) -> Iterator[MeshProblem]:
             yield _dead(name, topic["dead"])
 
 
-def _nobody(name: str, queue: Mapping[str, Any], overview: Overview) -> MeshProblem:
-    many, problem = queue["ready"], f"nobody:{queue['queue']}"
-    age = queue["oldestAgeSeconds"]
-    of = subscription_of(queue["queue"])
+def _nobody(name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
+    """`queues` is one queue, or several of one subscription."""
+    many, problem = sum(each["ready"] for each in queues), f"nobody:{queues[0]['queue']}"
+    age = max((each["oldestAgeSeconds"] for each in queues if each["oldestAgeSeconds"] is not None), default=None)
+    of = subscription_of(queues[0]["queue"])
     service = parse_topic(name)[0] if of is None else of[0]  # the queue has no topic if its service is not registered
     known = overview["services"].get(service)
     versions = [] if known is None else [version for version in known["versions"] if version["topic"] == name]
@@ -106,6 +110,8 @@ def _nobody(name: str, queue: Mapping[str, Any], overview: Overview) -> MeshProb
     detail = f"{oldest} {_faults(versions)}".strip()
     if of is not None:
         leave = f"Start an instance that has it, or remove it: `meshq subscriptions remove {service} {of[1]}`."
+        if known is not None and any(each["topic"] != name and each["states"] for each in known["versions"]):
+            leave = f"If another version has it, send the events there with `meshq route set {service}`. {leave}"
         todo = _who_could(versions, leave)
         return MeshProblem(
             problem,

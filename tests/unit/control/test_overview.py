@@ -136,7 +136,10 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
             "`meshq subscriptions remove shop placed`",
         ),
         (
-            [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 2, consumers=0)],
+            [
+                _queue(topology.subscription_queue("shop", "placed", "placed.v1") + partition, "event", 1, consumers=0)
+                for partition in (".k0", ".k1")
+            ],
             {"states": {"unhealthy": 1}},
             "2 events wait for the subscription placed of shop v1, which no instance can take now.",
             "look at the app's log",
@@ -165,6 +168,14 @@ def test_each_problem_is_one_sentence_with_what_to_do(
     found = problems.find(_overview(rows, **version))
     assert [each.what for each in found] == ([] if what is None else [what])
     assert all(todo in each.todo for each in found)
+
+
+def test_events_that_wait_for_one_of_several_versions_point_to_the_route_policy() -> None:
+    made = _overview([_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)])
+    versions = made["services"]["shop"]["versions"]
+    versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2"})
+    (found,) = problems.find(made)
+    assert "`meshq route set shop`" in found.todo
 
 
 def test_the_fault_that_a_gateway_reports_of_itself_is_a_problem() -> None:
