@@ -109,10 +109,11 @@ def key_of(request: Request, caller: str, topic: str, reader: str = "") -> Key:
     """`topic` is the topic of the handling service; `reader` is the subscription of an event.
 
     A service handles a call once, whatever the version. Each version handles a mirrored copy once, because the copy
-    should show what that version does. Each reader handles an event once, and once more in each replay."""
+    should show what that version does. Each reader handles an event once, whatever the version, and once more in each
+    replay."""
     service = parse_topic(topic)[0]
     if request.event:
-        what = f"{topic} {reader} {request.replay_ms} {request.event}"
+        what = f"{service} {reader} {request.replay_ms} {request.event}"
     else:
         what = f"{topic if request.mirrored else service} {request.method}"
     if request.key_generated:  # a separate scope, so that the flag gives no access to the record of an app's own key

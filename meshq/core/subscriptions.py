@@ -184,7 +184,8 @@ class Declaration(NamedTuple):
 
 def reader(subscription: Subscription, instance: str) -> str:
     """The reader that handles each event once: all instances together, or in `broadcast` each."""
-    return f"{subscription.name}.{instance}" if subscription.mode is Mode.BROADCAST else subscription.name
+    name = f"{subscription.name}.{instance}" if subscription.mode is Mode.BROADCAST else subscription.name
+    return f"{name} {subscription.source}"
 
 
 def declarations(subscription: Subscription, service: str, major: int, instance: str = "") -> Topology:

@@ -245,15 +245,15 @@ class Sidecar:
         self._drain = Drain(self.calls, self.work, self._tasks, lambda: self._membership.duty.note(draining=True))
 
     def _make_subscriptions(self) -> None:
-        settings, broker, clock = self.settings, self._broker, self._clock
+        broker, clock = self._broker, self._clock
         self._subscriptions = Subscriptions(
             broker,
+            self._registry,
             self._store,
             clock,
             self.work.queues,
             self.pictures,
             self._identity,
-            partial(self._registry.keep_copied, settings.service),
             self._chance,
         )
         self.pictures.on_change(self._subscriptions.see)

@@ -13,7 +13,6 @@ from itertools import takewhile
 from meshq.core.celery import wants_result
 from meshq.core.delivery import Breaker, Circuit, Lanes, unwell
 from meshq.core.http import Failed, HttpResponse
-from meshq.core.message import Request
 from meshq.core.topology import PREFIX, read_name
 from meshq.ports import Broker, ConsumerHandle, Delivery, Metrics
 from meshq.tasks import Timers
@@ -91,10 +90,10 @@ class DurableJob(Job):
             self.begun = False
             self.consumer.begun -= 1
 
-    def came_as(self, delivery: Delivery, request: Request) -> bool:
-        """Whether the broker delivers this message again because the connection of the first delivery was lost."""
+    def came_as(self, delivery: Delivery) -> bool:
+        """Whether `delivery`, whose message has this job's `which`, repeats one whose connection was lost."""
         was = self.delivery
-        same = self.which == request.which and (was.queue, was.reply_to) == (delivery.queue, delivery.reply_to)
+        same = (was.queue, was.reply_to) == (delivery.queue, delivery.reply_to)
         return same and not was.live and content_of(was) == content_of(delivery)
 
 
@@ -117,7 +116,7 @@ class DurableQueues:
         self._prefetch = prefetch
         self._lasting_prefetch = prefetch_of(prefetch, 0.0)
         """The prefetch of queues that keep their subscription: results need no app, and no other instance can take the
-        messages of an ordered queue."""
+        messages of an ordered or exclusive queue."""
         self._intake = intake
         self._results = Intake(intake.most // 2, intake.max_body)
         """Results have their own intake: they wait for the store, and must not stop other messages while it is away."""
@@ -182,7 +181,7 @@ class DurableQueues:
                     self._put_back_beyond(consumer, 0)
             elif not prefetch:
                 self._stop(consumer)
-            elif consumer.lanes is None:
+            elif consumer.lanes is None and not consumer.source.exclusive:
                 self._subscribe_anew(consumer)
         self._consume()
 
@@ -260,8 +259,10 @@ class DurableQueues:
             # A quorum queue keeps returned messages apart. If a consumer fetches only some of them and ends after the
             # first, the second goes behind the rest.
             prefetch = self._lasting_prefetch
+        elif self.breaker.circuit is Circuit.HALF_OPEN:
+            prefetch = 1
         else:
-            prefetch = 1 if self.breaker.circuit is Circuit.HALF_OPEN else self._prefetch
+            prefetch = self._lasting_prefetch if source.exclusive else self._prefetch
         prefetch = min(prefetch, consumer.intake.fits)
         consumer.subscription = self._broker.subscribe(
             source.queue, prefetch, partial(self._take, consumer), in_order=source.ordered

@@ -159,12 +159,13 @@ class DurableMessages(Handling[DurableJob, Decision]):
     def _goes_on(self, consumer: Consumer, delivery: Delivery, request: Request) -> bool:
         """Whether the message is already here: on its way out, at the app, or waiting. It then goes on with the new
         delivery."""
-        if self._settler.goes_on(request.which, delivery):
+        which = request.which
+        if self._settler.goes_on(which, delivery):
             return True
         if not request.durable:  # `calls` knows whether a waited call had begun
             return False
-        for job in (*self._running, *consumer.unstarted):
-            if job.came_as(delivery, request):
+        for job in chain(self._running, consumer.unstarted):
+            if job.which == which and job.came_as(delivery):  # a handover redelivers hundreds, so this must be cheap
                 job.delivery = delivery
                 return True
         return False

@@ -80,6 +80,8 @@ class Source(NamedTuple):
     """For a subscription whose events are divided among major versions: picks the version for each event."""
     forwarded_from: str = ""
     """For a version queue: its subscription queue, which outlives it. Retries and replayed dead letters go there."""
+    exclusive: bool = False
+    """Whether the queue belongs to an `exclusive` subscription. Subscribing again would pass it to another instance."""
 
     @property
     def limits_deliveries(self) -> bool:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
@@ -16,7 +17,7 @@ from typing import Any
 
 from meshq.core import celery, envelopes, names, topology
 from meshq.core.errors import Code, refuse
-from meshq.core.event_routing import EventRoutes, EventSplit, StoppedVersions
+from meshq.core.event_routing import EventRoutes, EventSplit, StoppedVersions, present_versions
 from meshq.core.instances import ServiceRecord, Snapshot
 from meshq.core.known_subscriptions import Known
 from meshq.core.message import Request
@@ -25,11 +26,11 @@ from meshq.core.plain import PathTemplate
 from meshq.core.subscriptions import Declaration, Existing, Mode, Subscription, admission, declarations, reader
 from meshq.core.topology import Topology
 from meshq.messaging.sender import Pictures
-from meshq.ports import Broker, BrokerState, Clock, Store
+from meshq.ports import Broker, BrokerState, Clock, Registry, RegistryAway, Store
 from meshq.tasks import Tasks, happens, in_time
 from meshq_sidecar.inbound.consuming import DurableQueues
 from meshq_sidecar.inbound.received import Identity, Source
-from meshq_sidecar.subscriptions.replay import Copier, TellCopied, replay_of
+from meshq_sidecar.subscriptions.replay import Copier, replay_of
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +39,8 @@ WITHIN = 10.0
 """Seconds for the broker to declare or to remove a subscription. Slower work goes on in the background."""
 POLL_INTERVAL = 5.0
 """Seconds between checks of the queues that are assigned to a major version without instances."""
+SNAPSHOT_TIMEOUT = 2.0
+"""The most seconds that a change waits for the snapshot to show the latest declarations of other major versions."""
 
 
 class Conflict(Exception):
@@ -63,16 +66,16 @@ class _Held:
 class Subscriptions:
     """Use `open` with the subscriptions of the settings, then `run` until `close`. `see` must get every new snapshot.
 
-    `tell_copied` gets the progress of replays. `chance` returns random numbers from 0 to 1.
+    `chance` returns random numbers from 0 to 1.
     """
 
     broker: Broker
+    registry: Registry
     store: Store
     clock: Clock
     work: DurableQueues
     pictures: Pictures
     identity: Identity
-    tell_copied: TellCopied
     chance: Callable[[], float]
 
     def __post_init__(self) -> None:
@@ -83,6 +86,7 @@ class Subscriptions:
         """Subscriptions of the settings that conflict with another major version's, and the error of each."""
         self._stopped = StoppedVersions()
         self._outdated = asyncio.Event()
+        self._snapshot_changed = asyncio.Event()
         self._changing = asyncio.Lock()
         """One change at a time, because each takes several requests to the broker."""
         self.broker.on_state(self._on_broker_state)
@@ -101,6 +105,7 @@ class Subscriptions:
 
     def see(self, _: Snapshot) -> None:
         self._outdated.set()
+        self._snapshot_changed.set()
 
     async def run(self) -> None:
         """Follow the route policy and the service's major versions, until cancelled."""
@@ -153,6 +158,7 @@ class Subscriptions:
             before = self._held.get(subscription.name)
             if before is not None and before.subscription == subscription:
                 return self._known(before), self._shown(before)
+            await self._sync_with_registry()
             self._check(subscription, before)
             held = self._made_of(subscription, by_app=before is None or before.by_app)
             is_declared = await self._declare(held, before)
@@ -161,6 +167,7 @@ class Subscriptions:
             self._blocked.pop(subscription.name, None)
             self._begin(held)
             await self._route()
+            await self._sync_with_registry(self._known(held))
             self._outdated.set()
             return None if before is None else self._known(before), self._shown(held, answered=is_declared)
 
@@ -179,6 +186,7 @@ class Subscriptions:
             held = self._held.get(name)
             if held is None:
                 return None
+            await self._sync_with_registry()
             if why := self._away():
                 raise refuse(Code.UNAVAILABLE, f"the subscription cannot be removed from the broker now: {why}")
             await self._end(held, None)
@@ -224,6 +232,27 @@ class Subscriptions:
         for each in held:
             self._begin(each)
         await self._route()
+
+    async def _sync_with_registry(self, *report: Known) -> None:
+        """Report these subscriptions, and wait until the snapshot agrees with the registry on other versions' ones.
+
+        Snapshots lag behind the registry. Without this, a DELETE could unbind the queue of another version's new
+        subscription, and a PUT could miss a conflict with it.
+        """
+        if self.pictures.picture.stale:
+            return
+        with suppress(RegistryAway, TimeoutError):
+            async with asyncio.timeout(SNAPSHOT_TIMEOUT):
+                records = await self.registry.subscriptions(self.service, report)
+                while not self._snapshot_matches({each.declaration for each in records}):
+                    self._snapshot_changed.clear()
+                    await self._snapshot_changed.wait()
+
+    def _snapshot_matches(self, declared: set[Declaration]) -> bool:
+        service = self._record()
+        # After a loss of registry data, only snapshots still have the declarations of versions without instances.
+        removed = {each for each in set(service.subscriptions) - declared if each.major in present_versions(service)}
+        return all(each.major == self.major for each in removed | declared.difference(service.subscriptions))
 
     def _check(self, subscription: Subscription, before: _Held | None) -> None:
         if before is None and len(self._held) >= MAX_SUBSCRIPTIONS:
@@ -279,7 +308,8 @@ class Subscriptions:
         self._held[subscription.name] = held
         if subscription.mode is Mode.REPLAY:
             replay = replay_of(subscription, held.queues[0], self.major)
-            held.copier = Copier(self.broker, self.store, self.clock, replay, self.identity.instance, self.tell_copied)
+            on_progress = partial(self.registry.keep_copied, self.service)
+            held.copier = Copier(self.broker, self.store, self.clock, replay, self.identity.instance, on_progress)
             held.tasks.start(held.copier.run(), f"copy the log for {subscription.name}")
 
     async def _end(self, held: _Held, successor: _Held | None) -> None:
@@ -367,6 +397,7 @@ class Subscriptions:
         path, ordered = subscription.path.encode(), subscription.mode is Mode.ORDERED
         subscriber = reader(subscription, self.identity.instance)
         source = Source(queue, self.topic, path, admission(subscription), ordered, subscriber, split=split)
+        source = source._replace(exclusive=subscription.mode is Mode.EXCLUSIVE)
         if isinstance(subscription.events, Existing):
             source = source._replace(
                 path=None,

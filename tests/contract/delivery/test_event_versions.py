@@ -164,6 +164,28 @@ async def test_forwarded_event_gets_the_path_and_filter_of_its_version_and_keeps
     assert await v1.metric("meshq_events_forwarded_total") == await v1.metric("meshq_events_filtered_total") == 5
 
 
+async def test_event_with_an_idempotency_key_is_processed_once_by_all_versions_together(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
+    await set_weights(harness, 100, 0)
+    await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
+    await received(harness, 1, v1)
+
+    await set_weights(harness, 0, 100)
+    await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
+    await asyncio.sleep(1)
+
+    assert counts_of(v1, v2) == [1, 0]
+
+
+async def test_overlapping_subscriptions_of_one_name_have_separate_idempotency_records(harness: Harness) -> None:
+    v1 = await start_version(harness, 1)
+    v2 = await start_version(harness, 2, {"name": "settled", "events": "payments.*", "path": "/"})
+
+    await publish_numbers(v1, [1], {"Idempotency-Key": "a"})
+
+    assert await received_numbers(harness, 2, v1, v2) == [1, 1]
+
+
 async def test_sticky_header_keeps_a_value_with_one_version(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 50, 50, sticky="header:X-User")
@@ -269,6 +291,23 @@ async def test_deleting_a_subscription_in_one_version_hands_it_to_the_other(harn
     assert await received_numbers(harness, 1, v1) == [1]
     assert (await v1.api(f"DELETE {URL}")).status == 204
     assert (await v1.publish(EVENT)).headers["Meshq-Subscribers"] == "0"
+
+
+async def test_change_takes_account_of_what_another_version_has_just_changed(harness: Harness) -> None:
+    v1, v2 = await start_version(harness, 1), await start_version(harness, 2, subscription("other", event="a.b"))
+    for number in range(4):  # a busy registry delays snapshots
+        assert (await v2.api(f"PUT {URL}-{number}", json={"event": "a.b", "path": "/"})).status == 201
+    assert (await v1.api(f"PUT {URL}-3", json={"event": "a.b", "path": "/", "mode": "ordered"})).status == 409
+
+    assert (await v2.api(f"PUT {URL}", json=subscription())).status == 201
+    assert (await v1.api(f"DELETE {URL}")).status == 204
+
+    await publish_numbers(v1, [1])
+    assert await received_numbers(harness, 1, v2) == [1]
+
+    assert (await v1.api(f"PUT {URL}", json=subscription())).status == 201
+    assert [(await pod.api(f"DELETE {URL}")).status for pod in (v1, v2)] == [204, 204]
+    assert not await has_queue(harness, QUEUE)
 
 
 async def test_release_that_drops_a_subscription_leaves_its_events_to_the_other_version(harness: Harness) -> None:

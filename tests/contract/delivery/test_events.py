@@ -375,6 +375,18 @@ async def test_ordered_subscription_keeps_the_order_of_each_key_through_retries(
         assert [request.json() for request in requests if request.headers["Meshq-Key"] == f"key-{key}"] == expected
 
 
+async def test_exclusive_subscription_stays_with_its_instance_under_load(harness: Harness) -> None:
+    active = await start_subscriber(harness, subscription(mode="exclusive"), MESHQ_APP_CONCURRENCY="2")
+    await wait_for_consumers(harness, QUEUE)
+    standby = await start_subscriber(harness, subscription(mode="exclusive"))
+    active.app.respond_with(200, after=0.2)  # fast enough for the sidecar to raise its prefetch
+
+    await publish_numbers(standby, range(20))
+
+    await received(harness, 20, active, standby)
+    assert standby.app.requests == []
+
+
 @all_brokers
 async def test_exclusive_subscription_fails_over_when_its_instance_dies(harness: Harness) -> None:
     active = await start_subscriber(harness, subscription(mode="exclusive"))

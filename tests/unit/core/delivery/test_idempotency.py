@@ -63,7 +63,7 @@ def digest(request: Request) -> str:
         (of(PAY._replace(mirrored=True)), of()),
         (of(PAY._replace(mirrored=True)), of(PAY._replace(mirrored=True), topic="orders.v1")),
         (of(EVENT, reader="a"), of(EVENT, reader="b")),
-        (of(EVENT, reader="a"), of(EVENT, reader="a", topic="orders.v1")),
+        (of(EVENT, reader="a"), of(EVENT, reader="a", topic="billing.v2")),
         (of(EVENT, reader="a"), of(EVENT._replace(event="payments.settled.v2"), reader="a")),
         (of(EVENT._replace(replay_ms=1)), of(EVENT._replace(replay_ms=2))),
         (of(by(basic(b"ann:1"))), of(by(basic(b"bob:1")))),
