@@ -12,7 +12,7 @@ from typing import Any
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Carried, HttpResponse, as_json, conflict, method_not_allowed, problem
-from meshq.core.message import Fault, Response, decode, encode_fault, is_id
+from meshq.core.message import DecodeError, Fault, Response, decode, encode_fault, is_id
 from meshq.core.results import CANCELLED, as_result
 from meshq.core.views import timestamp
 from meshq.ports import Exchange, LastTry, RequestRecord, Store, StoreAway
@@ -87,6 +87,8 @@ class Requests:
         except StoreAway as away:
             detail = f"the outcomes of requests are stored in the registry's server, which does not answer: {away}"
             response = Problem(Code.UNAVAILABLE, detail).as_response()
+        except DecodeError as error:
+            response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
         response.headers.append((b"Meshq-Message-Id", ident.encode()))
         exchange.respond(response)
 

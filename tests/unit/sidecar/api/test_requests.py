@@ -106,12 +106,19 @@ async def test_pending_call_is_remembered_longer_than_the_longest_delay(harness:
 @pytest.mark.parametrize(("status", "shown"), [(201, "done"), (399, "done"), (400, "failed")])
 async def test_result_that_was_too_large_to_store_keeps_its_status(harness: Harness, status: int, shown: str) -> None:
     checkout = await harness.start_client("checkout")
-    await harness.store.completed("checkout", "abc", "orders", bytes(5 * 2**20), status)
+    await harness.store.completed("checkout", "abc", "orders", bytes(16 * 2**20), status)
 
     response = await checkout.result("abc")
 
     assert (outcome(response), response.error) == ((409, shown, None), "answer-not-kept")
     assert response.headers["Meshq-Request-Code"] == str(status)
+
+
+async def test_corrupt_stored_result_is_an_error(harness: Harness) -> None:
+    checkout = await harness.start_client("checkout")
+    await harness.store.completed("checkout", "abc", "orders", bytes(100), 200)
+
+    assert (await checkout.result("abc")).error == "bad-gateway"
 
 
 async def test_unknown_or_invalid_id_gets_404(harness: Harness) -> None:
