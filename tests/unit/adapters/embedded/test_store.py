@@ -160,8 +160,8 @@ def test_what_is_kept_for_hours_takes_no_memory(life: Life) -> None:
         await store.once(Key("orders", ident, "d"), "a", 30.0)
         await store.start("orders", [ident])
         await store.accepted("shop", "orders", [ident], DAY)
-        await store.done(Key("orders", ident, "d"), "a", bytes(1000), 200, DAY)
-        await store.completed("shop", ident, "orders", bytes(1000), 200)
+        await store.done(Key("orders", ident, "d"), "a", bytes(10_000), 200, DAY)
+        await store.completed("shop", ident, "orders", bytes(10_000), 200)
 
     async def story(store: Store) -> None:
         await handle(store, "first")  # makes what is made once
@@ -171,12 +171,12 @@ def test_what_is_kept_for_hours_takes_no_memory(life: Life) -> None:
                 for n in range(300):
                     calls.create_task(handle(store, f"r{n}"))
             life.clock.advance(60.0)
-            assert await store.request("shop", "r0") == RequestRecord(bytes(1000), "orders")
+            assert await store.request("shop", "r0") == RequestRecord(bytes(10_000), "orders")
             kept, _ = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-        assert kept < 300_000  # of 600 kB of answers and results alone
-        assert await store.once(Key("orders", "r0", "d"), "b", HOUR) == Once(OnceState.DONE, bytes(1000))
+        assert kept < 2_000_000  # of 6 MB of responses and results; the index and garbage take up to 0.6 MB
+        assert await store.once(Key("orders", "r0", "d"), "b", HOUR) == Once(OnceState.DONE, bytes(10_000))
 
     life.run(story)
 
