@@ -1,103 +1,57 @@
-"""`meshq contracts`: the contract of a service on the SDK, and whether a new version breaks callers of the old one."""
+"""`meshq contracts`: prints the OpenAPI document of an SDK service or another FastAPI application."""
 
-from dataclasses import asdict
-from enum import StrEnum
-from typing import Annotated, Any
+import json
+import pkgutil
+import re
+import sys
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import Annotated, Any, Literal
 
 import typer
 
-from meshq.cli.exits import FAILED, leave
-from meshq.cli.show import AsFormat, Format, write
-from meshq.cli.tables import Cell, Columns, Table, clean, table
+from meshq.cli.show import Format, format_option, write_document
 
-app = typer.Typer(help="Contracts of services on the SDK: show and compare them.", no_args_is_help=True)
+_ARGUMENT = "MODULE:SERVICE"
 
 
-class DocumentKind(StrEnum):
-    OPENAPI = "openapi"
-    ASYNCAPI = "asyncapi"
-
-
-@app.command()
-def show(
+def contracts(
     service: Annotated[
         str,
-        typer.Argument(metavar="MODULE:SERVICE", help="A meshq.Service as MODULE:OBJECT, such as shop.orders:orders."),
+        typer.Argument(metavar=_ARGUMENT, help="A meshq.Service or a FastAPI application, such as shop.orders:app."),
     ],
-    kind: Annotated[
-        DocumentKind, typer.Option(help="openapi describes the routes, asyncapi the queues and events.")
-    ] = DocumentKind.OPENAPI,
-    output: AsFormat = Format.JSON,
+    output: Annotated[Literal["json", "yaml"], format_option("The format.")] = "json",
 ) -> None:
-    """Print the contract of a service as a document, or its operations as a table."""
-    from meshq.cli import contracts_given
+    """Print the OpenAPI document of a service.
 
-    found = contracts_given.of_service(service, (kind,))
-    write(found[kind], _outline, output)
-
-
-@app.command()
-def check(
-    old: Annotated[
-        str, typer.Argument(metavar="OLD", help="A document in JSON or YAML, MODULE:SERVICE, or - to read it.")
-    ],
-    new: Annotated[str, typer.Argument(metavar="NEW", help="The same.")],
-    kind: Annotated[
-        DocumentKind | None,
-        typer.Option(help="The kind of document to compare. Default: both kinds, if both sides are services."),
-    ] = None,
-    output: AsFormat = Format.TABLE,
-) -> None:
-    """Check whether version NEW breaks callers of version OLD.
-
-    Exits with 0 if it breaks none, or if NEW is a new major version; otherwise with 1.
+    The document includes event handlers. MODULE is imported from the current directory or the Python path; the service
+    is not started.
     """
-    from meshq.cli import contracts_given
-    from meshq.contracts.compare import BadDocument, compare, is_new_major, version_of
-
-    before, after = contracts_given.pair(old, new, tuple(DocumentKind) if kind is None else (kind,))
-    try:
-        findings = dict.fromkeys(change for each in before for change in compare(before[each], after[each]))
-    except BadDocument as error:
-        raise typer.BadParameter(str(error), param_hint="OLD NEW") from error
-    was, now = (version_of(next(iter(side.values()))) for side in (before, after))
-    body = {
-        "old": was,
-        "new": now,
-        "newMajor": is_new_major(was, now),
-        "breaking": sum(each.breaking for each in findings),
-        "findings": [asdict(each) for each in findings],
-    }
-    write(body, _table, output)
-    _conclude(body)
+    with redirect_stdout(sys.stderr):  # the application's own output must not end up in the document
+        app = _import_app(service)
+        try:
+            # The round trip copies shared objects, which YAML would write as aliases.
+            document = json.loads(json.dumps(app.openapi()))
+        except Exception as error:  # runs the application's code
+            raise _invalid(f"cannot generate the document of {service}: {type(error).__name__}: {error}") from error
+    write_document(document, Format(output))
 
 
-def _table(body: dict[str, Any]) -> Table:
-    columns: Columns = {
-        "": lambda row: Cell("breaks", "red") if row["breaking"] else "fits",
-        "WHERE": lambda row: clean(row["place"]),
-        "WHAT": lambda row: clean(row["sentence"]),
-    }
-    return table(body["findings"], "nothing changed", columns)
+def _import_app(name: str) -> Any:
+    from unittest.mock import patch
+
+    if not re.fullmatch(r"[\w.]+:[\w.]+", name):
+        raise _invalid(f"{name!r} does not name a module and an object in it, such as shop.orders:app")
+    sys.path.insert(0, str(Path.cwd()))
+    with patch("meshq.Service.run"):  # a module may end with an unguarded `service.run()`
+        try:
+            app = pkgutil.resolve_name(name)
+        except (Exception, SystemExit) as error:  # runs the application's code
+            raise _invalid(f"cannot import {name}: {type(error).__name__}: {error}") from error
+    if not callable(getattr(app, "openapi", None)):
+        raise _invalid(f"{name} has no openapi() method: name a meshq.Service or a FastAPI application")
+    return app
 
 
-def _outline(document: dict[str, Any]) -> Table:
-    if "paths" in document:
-        paths = document["paths"].items()
-        found = [(f"{method.upper()} {path}", item[method]) for path, item in paths for method in item]
-    else:
-        found = list(document["operations"].items())
-    columns = {"OPERATION": lambda row: row[0], "SUMMARY": lambda row: clean(row[1].get("summary", ""))}
-    return table(found, "no handlers", columns)
-
-
-def _conclude(body: dict[str, Any]) -> None:
-    """Writes to standard error, so that a pipe gets only the findings."""
-    count, old, new = body["breaking"], body["old"] or "the old version", body["new"] or "the new one"
-    if not count:
-        return
-    changes = "1 change breaks" if count == 1 else f"{count} changes break"
-    if body["newMajor"]:
-        typer.echo(f"meshq: {changes} callers of {old}; {new} is a new major version, so that is allowed", err=True)
-        return
-    leave(FAILED, f"{changes} callers of {old}: make {new} a new major version")
+def _invalid(message: str) -> typer.BadParameter:
+    return typer.BadParameter(message, param_hint=_ARGUMENT)

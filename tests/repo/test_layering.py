@@ -42,9 +42,6 @@ CORE_MAY = {
 }
 """All that core may import besides itself. Nothing here reads a clock, draws a random number, waits or does I/O."""
 
-PURE = ("meshq.core", "meshq.contracts")
-"""They decide and compare, and do nothing else."""
-
 OWNERS = {
     "pika": ("meshq.adapters.amqp",),
     "redis": ("meshq.adapters.redis",),
@@ -68,7 +65,6 @@ OWNERS = {
 LOW = ("meshq.core", "meshq.ports", "meshq.tasks")
 SHARED = (
     *LOW,
-    "meshq.contracts",
     "meshq.dns",
     "meshq.extras",
     "meshq.link",
@@ -80,7 +76,6 @@ SHARED = (
 """What every program builds on."""
 MAY = {
     "meshq.core": (),
-    "meshq.contracts": ("meshq.core",),
     "meshq.tasks": (),
     "meshq.extras": (),
     "meshq.logs": (),
@@ -165,7 +160,7 @@ def test_imports_point_down() -> None:
 
 
 def test_core_only_decides() -> None:
-    core = [i for i in imports() if within(i.importer, *PURE) and not ours(i.imported)]
+    core = [i for i in imports() if within(i.importer, "meshq.core") and not ours(i.imported)]
     assert core, "there is no core: is the path right?"
     broken = [i for i in core if i.imported not in CORE_MAY]
     assert not broken, report(
@@ -178,7 +173,7 @@ def test_core_reads_no_clock() -> None:
     found = [
         f"  {FILES[module].relative_to(ROOT)}:{node.lineno} calls {node.func.attr}()"
         for module in FILES
-        if within(module, *PURE)
+        if within(module, "meshq.core")
         for node in ast.walk(ast.parse(FILES[module].read_text()))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in clocks
     ]
@@ -195,7 +190,7 @@ def test_a_library_has_one_owner(library: str) -> None:
 
 
 def test_the_tables_name_what_there_is() -> None:
-    named = {*MAY, *ROOTS, *PURE, *SHARED, *(owner for owners in OWNERS.values() for owner in owners)}
+    named = {*MAY, *ROOTS, *SHARED, *(owner for owners in OWNERS.values() for owner in owners)}
     assert not [name for name in named if not any(within(module, name) for module in FILES)]
 
 

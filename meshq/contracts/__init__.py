@@ -1,1 +1,0 @@
-"""Whether a new version of a service breaks callers of the older one."""
