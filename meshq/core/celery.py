@@ -4,18 +4,19 @@ This is version 2 of Celery's protocol, the default since Celery 4. A task is a 
 whose body is JSON: [args, kwargs, embed]. An app receives and sends {"args": [...], "kwargs": {...}}."""
 
 import json
+import re
 from collections import deque
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from meshq.core.envelopes import JSON, part, read_json
 from meshq.core.errors import Code, refuse
 from meshq.core.http import Headers, HttpResponse, error_code, header
 from meshq.core.message import MAX_EXCERPT, Request, is_id
 from meshq.core.plain import CORRELATION, Lacking
 from meshq.core.topology import MAX_DELAY_SECONDS
 
+JSON = (b"Content-Type", b"application/json")
 _FOLLOWING = ("callbacks", "errbacks", "chain", "chord")
 """Follow-up tasks. Celery's settings route them, so only its own workers can send them."""
 _ENDS = ("SUCCESS", "FAILURE", "REVOKED")
@@ -36,17 +37,16 @@ def opened(request: Request) -> Request:
         raise Lacking(
             "its arguments are not plain JSON: its sender needs task_serializer = 'json' and no task_compression"
         )
-    text, found = read_json(request.body)
+    text, found = _parse_json(request.body)
     if not isinstance(found, list) or len(found) != 3:
         raise Lacking("its body is not [args, kwargs, embed], as Celery's protocol 2 has it")
     following = [name for name in _FOLLOWING if isinstance(found[2], dict) and found[2].get(name)]
     if following:
         raise Lacking(f"only a worker of Celery can go on with its {' and '.join(following)}")
     _time(headers, b"eta")  # `too_early` reads it, and must not raise
-    return request._replace(
-        body=f'{{"args": {part(text, "0")}, "kwargs": {part(text, "1")}}}'.encode(),
-        deadline_ms=_time(headers, b"expires"),
-    )
+    args, kwargs, _ = _raw_items(text)
+    body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
+    return request._replace(body=body, deadline_ms=_time(headers, b"expires"))
 
 
 def task_id(headers: Headers) -> str:
@@ -59,7 +59,7 @@ def chained_task_ids(body: bytes | None) -> list[str]:
 
     The client of a chain waits for its last task, so a worker reports a failure for each of them too."""
     try:
-        _, parsed = read_json(body)
+        _, parsed = _parse_json(body)
     except Lacking:
         return []
     embed = parsed[2] if isinstance(parsed, list) and len(parsed) == 3 else None
@@ -106,7 +106,7 @@ def _value(answer: HttpResponse) -> str:
     """The body as JSON: unchanged if it is JSON already, else as a string."""
     if (header(answer.headers, b"content-type") or b"").partition(b";")[0].strip() == JSON[1]:
         with suppress(Lacking):
-            return read_json(answer.body)[0]
+            return _parse_json(answer.body)[0]
     return json.dumps(answer.body.decode("utf-8", "replace")) if answer.body else "null"
 
 
@@ -139,7 +139,7 @@ def as_task(
     if not told.get("type"):
         raise refuse(Code.BAD_REQUEST, "the path names the task, as in /v1/call/thumbnails/shop.resize")
     try:
-        text, given = read_json(body or b"{}")
+        text, given = _parse_json(body or b"{}")
     except Lacking as lacking:
         raise refuse(Code.BAD_REQUEST, f"{_ARGUMENTS}: {lacking}") from lacking
     if not isinstance(given, dict) or not given.keys() <= {"args", "kwargs"}:
@@ -151,8 +151,8 @@ def as_task(
     told["headers"] |= {"eta": _written(due_ms), "expires": _written(expires_ms)}
     if waits:  # whatever the task's own setting says
         told["headers"]["ignore_result"] = False
-    args = part(text, "args") if "args" in given else "[]"
-    kwargs = part(text, "kwargs") if "kwargs" in given else "{}"
+    members = _raw_members(text)
+    args, kwargs = members.get("args", "[]"), members.get("kwargs", "{}")
     return f"[{args}, {kwargs}, {json.dumps(dict.fromkeys(_FOLLOWING))}]".encode()
 
 
@@ -167,9 +167,49 @@ def _written(time_ms: int | None) -> str | None:
 
 def answer(body: bytes) -> HttpResponse | None:
     """The caller's response for a task's result message; None: the task has not finished. Raises Lacking."""
-    text, found = read_json(body)
+    text, found = _parse_json(body)
     if not isinstance(found, dict) or not {"status", "result"} <= found.keys():
         raise Lacking("that is no result of Celery")
     if found["status"] not in _ENDS:
         return None
-    return HttpResponse(200 if found["status"] == "SUCCESS" else 500, [JSON], part(text, "result").encode())
+    return HttpResponse(200 if found["status"] == "SUCCESS" else 500, [JSON], _raw_members(text)["result"].encode())
+
+
+# --- JSON -------------------------------------------------------------------------------------------------------------
+
+_DECODER = json.JSONDecoder()
+_SEPARATORS = re.compile(r"[ \t\r\n,:]*")
+
+
+def _parse_json(body: bytes | None) -> tuple[str, Any]:
+    """Return the body as text and as a parsed value. Raises Lacking."""
+    try:
+        text = (body or b"").decode()
+        return text, json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise Lacking(f"its body is not JSON: {error}") from error
+
+
+def _raw_items(text: str) -> list[str]:
+    """Split a valid JSON array into the source text of its items, or an object into alternating names and values.
+
+    Parsing and serialising a value instead could lose digits of a number.
+    """
+    items = []
+    end = len(text) - len(text.lstrip()) + 1  # after the opening bracket
+    while text[start := _skip_separators(text, end)] not in "]}":
+        end = _DECODER.raw_decode(text, start)[1]
+        items.append(text[start:end])
+    return items
+
+
+def _raw_members(text: str) -> dict[str, str]:
+    """Map each name in a valid JSON object to the source text of its value."""
+    items = _raw_items(text)
+    return dict(zip(map(json.loads, items[::2]), items[1::2], strict=True))
+
+
+def _skip_separators(text: str, position: int) -> int:
+    match = _SEPARATORS.match(text, position)
+    assert match is not None
+    return match.end()

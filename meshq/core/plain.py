@@ -319,25 +319,14 @@ class KeyTemplate:
     text: str
 
     def __post_init__(self) -> None:
-        check_told(self.text)
+        _check(self.text, _is_told, "{type}, {id} or {header:x-tenant}")
 
     def fill(self, headers: Headers) -> str:
         """The key for the message with these fields. Raises Lacking."""
-        key = fill(self.text, headers, "routing key")
+        key = _PLACE.sub(lambda place: _part(place[1], headers, "routing key").decode("utf-8", "replace"), self.text)
         if len(key.encode()) > 255:
             raise Lacking(f"{self.text} gives a routing key of more than 255 bytes")
         return key
-
-
-def check_told(text: str) -> str:
-    """Raises ValueError unless every placeholder in the template names something that the publisher sets."""
-    _check(text, _is_told, "{type}, {id} or {header:x-tenant}")
-    return text
-
-
-def fill(text: str, headers: Headers, needing: str) -> str:
-    """Fill a template from the message with these fields. `needing` names the result in errors. Raises Lacking."""
-    return _PLACE.sub(lambda place: _part(place[1], headers, needing).decode("utf-8", "replace"), text)
 
 
 def _check(text: str, is_known: Callable[[str], bool], examples: str) -> None:

@@ -9,7 +9,6 @@ from urllib.parse import unquote_to_bytes
 
 from meshq.core.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 from meshq.core.cloudevents import EncodedEvent
-from meshq.core.envelopes import Wrap, parse_wrap
 from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import Headers, header
 from meshq.core.maps import MapReader, parse_flag, read_each
@@ -19,7 +18,7 @@ from meshq.core.plain import MOST_BYTES, KeyTemplate, Lacking, as_text, decode_v
 from meshq.core.subscriptions import Existing
 from meshq.core.topology import PREFIX
 
-EVENT_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "wrap", "celery"), ("service", "to", "celery")
+EVENT_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "celery"), ("service", "to", "celery")
 EVENT = '{event: orders.placed, to: {exchange: shop, key: "order.{type}"}}'
 WORKER = "{service: thumbnails, to: {queue: thumbnails}}"
 ORDERING = "meshq-key"
@@ -42,8 +41,6 @@ class Sink(NamedTuple):
     key: KeyTemplate
     cloudevents: bool = False
     """Whether the event's attributes are sent too, as in the AMQP binding of CloudEvents 1.0.2 (section 3.1.3)."""
-    wrap: Wrap | None = None
-    """The envelope that its consumers expect."""
     celery: bool = False
     """Its consumers are Celery workers, and the event is a task (core/celery.py)."""
 
@@ -94,12 +91,9 @@ def _twice(found: list[_Place]) -> list[str]:
 def _sink(given: object) -> Sink:
     reading = MapReader(given, EVENT_KEYS, EVENT)
     cloudevents = reading.take("cloudEvents", parse_flag, False)
-    wrap = reading.take("wrap", parse_wrap, None)
     celery = reading.take("celery", parse_flag, False)
-    if celery and wrap is not None:
-        reading.faults.append(("wrap", "celery says what a message has: leave one of them out"))
     event = reading.take("event", _event, EventAddress(""))
-    return Sink(event, *_place(reading, "event"), cloudevents, wrap, celery)
+    return Sink(event, *_place(reading, "event"), cloudevents, celery)
 
 
 def _worker(given: object) -> Worker:
@@ -175,18 +169,15 @@ def as_plain(event: EncodedEvent, sink: Sink, service: str, now_ms: int) -> Plai
             fields.append((name, value))
     _check_size(event.headers)
     usual = {b"Amqp-Message-Id": attributes[b"id"], b"Amqp-Type": attributes[b"type"]}
-    fields, body = _completed(fields, usual, service, now_ms), event.body or b""
+    fields = _completed(fields, usual, service, now_ms)
     try:
         key = sink.key.fill(fields)
-        if sink.wrap is not None:
-            fields, body = sink.wrap.fill(fields, event.body)
-            _check_size([*fields, *attributes.items()])  # a template may repeat a long field
     except Lacking as lacking:
         raise _refused(sink, lacking) from lacking
     told = properties(fields)
     if sink.cloudevents:
         told["headers"] |= {f"cloudEvents:{name.decode()}": as_text(value) for name, value in attributes.items()}
-    return PlainMessage(key, told, body)
+    return PlainMessage(key, told, event.body or b"")
 
 
 def as_question(

@@ -10,7 +10,6 @@ from typing import NoReturn
 from zlib import crc32
 
 from meshq.core import names, topology
-from meshq.core.envelopes import Parts, parse_unwrap
 from meshq.core.http import are_names, is_path
 from meshq.core.maps import BadMap, MapReader, parse_flag, read_each
 from meshq.core.names import BadName, parse_event
@@ -35,7 +34,6 @@ KEYS = (
     "filter",
     "from",
     "method",
-    "unwrap",
     "answers",
     "celery",
     "deadLetters",
@@ -58,7 +56,6 @@ def parse(given: object, name: str | None = None) -> Subscription:
     narrowed = read("filter", parse_filter, _EVERYTHING)
     start = read("from", _parse_offset if existing else parse_start, None)
     method = read("method", parse_method if existing else _no_method, "POST")
-    unwrap = read("unwrap", parse_unwrap if existing else _not_of_event, _AS_IT_IS)
     answers = read("answers", parse_flag if existing else _not_of_event, True)
     celery = read("celery", parse_flag if existing else _not_of_event, False)
     dead_letters = read("deadLetters", _parse_dead_letters if existing else _dead_of_event, None)
@@ -87,7 +84,6 @@ def parse(given: object, name: str | None = None) -> Subscription:
         narrowed,
         "first" if start is None else start,
         method,
-        unwrap,
         answers,
         celery,
         dead_letters,
@@ -101,15 +97,10 @@ def _existing_faults(
         yield "from", "a queue or an exchange stands in place of an event: leave the event out"
     if existing.stream and mode is not Mode.REPLAY:
         yield "mode", "a stream is replayed: leave the mode out"
-    if existing.stream and (given.get("unwrap") or given.get("celery")):
-        yield "from", "messages of a stream come as they are: leave unwrap and celery out"
-    if given.get("unwrap") and given.get("celery"):
-        yield "unwrap", "celery says what is in a message: leave one of them out"
-    if given.get("deadLetters") and (given.get("unwrap") or given.get("celery")):
-        yield (
-            "deadLetters",
-            "a message that was taken out of its envelope cannot go there as it came: leave deadLetters out",
-        )
+    if existing.stream and given.get("celery"):
+        yield "from", "Celery tasks cannot be read from a stream: remove celery"
+    if given.get("deadLetters") and given.get("celery"):
+        yield "deadLetters", "is not supported for Celery tasks: remove deadLetters"
     if given.get("deadLetters") in _ways_back(existing):
         yield "deadLetters", "dead messages would come to the app again and again: name another place, or a key"
     if not existing.stream and mode not in (Mode.SHARED, Mode.ORDERED):
@@ -296,11 +287,10 @@ def _no_method(_: object) -> str:
 
 
 def _not_of_event(_: object) -> NoReturn:
-    raise ValueError("is for messages of a queue or an exchange: an event of the mesh has no envelope and no answer")
+    raise ValueError("is for messages of a queue or an exchange: a mesh event is never a Celery task and gets no reply")
 
 
 _EVERYTHING: tuple[tuple[str, str], ...] = ()
-_AS_IT_IS: Parts = ()
 
 
 def parse_filter(value: object) -> tuple[tuple[str, str], ...]:

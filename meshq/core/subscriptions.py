@@ -13,7 +13,6 @@ from typing import Any, Literal, NamedTuple
 
 from meshq.core import topology
 from meshq.core.cloudevents import percent_encoded
-from meshq.core.envelopes import Parts
 from meshq.core.message import Request
 from meshq.core.names import parse_major, topic
 from meshq.core.plain import header_aliases
@@ -88,8 +87,6 @@ class Subscription:
     start: Start = "first"
     method: str = "POST"
     """Only a subscription to `Existing` may set this and the following fields."""
-    unwrap: Parts = ()
-    """The parts of a message in an envelope (core/envelopes.py)."""
     answers: bool = True
     """Whether the app answers messages with `reply_to`."""
     celery: bool = False
@@ -123,8 +120,6 @@ class Subscription:
             body["filter"] = dict(self.filter)
         if self.method != "POST":
             body["method"] = self.method
-        if self.unwrap:
-            body["unwrap"] = dict(self.unwrap)
         if not self.answers:
             body["answers"] = False
         if self.celery:

@@ -68,8 +68,6 @@ class Source(NamedTuple):
     """For a queue that belongs to others: our own queue for the messages that are tried again."""
     method: str = "POST"
     """The method of the request, if there is a `template`."""
-    opened: Callable[[Request], Request] | None = None
-    """Takes messages of such clients out of their envelope. Raises Lacking."""
     answers: bool = True
     """Whether the app answers such clients."""
     celery: bool = False
@@ -111,7 +109,7 @@ def read(delivery: Delivery, source: Source) -> list[Message]:
 
 
 def open_envelope(request: Request, source: Source) -> tuple[Request, str]:
-    """Take a native message out of its envelope, unless that was done for an earlier attempt.
+    """Convert a Celery task to the request for the app, unless that was done for an earlier attempt.
 
     Returns:
         The request, and the reason why the app must not receive it, or "".
@@ -119,15 +117,17 @@ def open_envelope(request: Request, source: Source) -> tuple[Request, str]:
     native = request.native
     if native is None or native.body is not None:
         return request, ""
-    if source.celery and is_id(task_id := celery.task_id(request.headers)):
+    if not source.celery:
+        return request, native.error
+    if is_id(task_id := celery.task_id(request.headers)):
         request = request._replace(id=task_id)
-    if native.error or source.opened is None:
+    if native.error:
         return request, native.error
     try:
-        opened = source.opened(request)
+        opened = celery.opened(request)
     except (Lacking, RecursionError) as error:
         return request, str(error)
-    return opened if opened.body == request.body else opened._replace(native=native._replace(body=request.body)), ""
+    return opened._replace(native=native._replace(body=request.body)), ""
 
 
 def asked(message: Message, source: Source) -> tuple[Request, Selector | None]:

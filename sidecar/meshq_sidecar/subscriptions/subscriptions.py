@@ -15,12 +15,11 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from meshq.core import celery, envelopes, names, topology
+from meshq.core import names, topology
 from meshq.core.errors import Code, refuse
 from meshq.core.event_routing import EventRoutes, EventSplit, StoppedVersions, present_versions
 from meshq.core.instances import ServiceRecord, Snapshot
 from meshq.core.known_subscriptions import Known
-from meshq.core.message import Request
 from meshq.core.names import EventAddress
 from meshq.core.plain import PathTemplate
 from meshq.core.subscriptions import Declaration, Existing, Mode, Subscription, admission, declarations, reader
@@ -403,7 +402,6 @@ class Subscriptions:
                 path=None,
                 template=PathTemplate(subscription.path),
                 method=subscription.method,
-                opened=_opener(subscription),
                 answers=subscription.answers,
                 celery=subscription.celery,
                 dead_letters=subscription.dead_letters,
@@ -484,10 +482,3 @@ async def _stop_copier(held: _Held) -> None:
     await held.tasks.close()
     if held.copier is not None:
         await held.copier.let_go()
-
-
-def _opener(subscription: Subscription) -> Callable[[Request], Request] | None:
-    """The function for `Source.opened`, which unwraps a message."""
-    if subscription.celery:
-        return celery.opened
-    return partial(envelopes.opened, subscription.unwrap) if subscription.unwrap else None

@@ -118,27 +118,6 @@ async def test_message_without_a_valid_path_is_dead_lettered_and_blocks_nothing(
 
 
 @rabbitmq_only
-async def test_envelope_is_unwrapped_once_and_its_sender_gets_no_reply(
-    harness: Harness, external: ExternalClient
-) -> None:
-    """MassTransit wraps messages in envelopes, and NServiceBus names its own queue in every `reply_to`."""
-    external.declare_queue()
-    external.declare_queue("endpoint")
-    unwrap = {"body": "message", "kind": "messageType.0"}
-    billing = await start_billing(harness, source(path="/on/{header:kind}", unwrap=unwrap, answers=False))
-    billing.app.handler = fail_first_attempt
-
-    external.publish(b'{"messageType": ["urn:message:Shop:Paid"], "message": {"sum": 10.10}}', reply_to="endpoint")
-
-    for request in await received(harness, 2, billing):
-        assert (request.target, request.body) == ("/on/urn%3Amessage%3AShop%3APaid", b'{"sum": 10.10}')
-        assert request.headers["Content-Type"] == "application/json"
-    external.publish(b"<order/>")
-    assert [letter["reason"] for letter in await dead_letters(harness, "billing.v1")] == ["undecodable"]
-    assert external.depth("endpoint") == 0
-
-
-@rabbitmq_only
 async def test_celery_task_runs_when_it_is_due_and_returns_its_result(
     harness: Harness, external: ExternalClient
 ) -> None:

@@ -308,16 +308,13 @@ def test_a_queue_or_an_exchange_can_stand_in_place_of_an_event() -> None:
     assert audit == Subscription("audit", Existing(stream="audit"), "/x", Mode.REPLAY, start=7)
     put = parse({"from": {"queue": "stock"}, "path": "/stock/{type}", "method": "PUT"})
     assert put == Subscription("stock", Existing("stock"), "/stock/{type}", method="PUT")
-    wrapped = parse(
-        {"from": {"queue": "a"}, "path": "/{header:kind}", "unwrap": {"body": 1, "kind": "k.0"}, "answers": False}
-    )
-    parts = (("body", "1"), ("kind", "k.0"))
-    assert wrapped == Subscription("a", Existing("a"), "/{header:kind}", unwrap=parts, answers=False)
+    one_way = parse({"from": {"queue": "a"}, "path": "/{header:kind}", "answers": False})
+    assert one_way == Subscription("a", Existing("a"), "/{header:kind}", answers=False)
     tasks = parse({"from": {"queue": "b"}, "path": "/{header:task}", "celery": True})
     assert tasks == Subscription("b", Existing("b"), "/{header:task}", celery=True)
     buried = parse({"from": {"queue": "c"}, "path": "/c", "deadLetters": {"exchange": "dead"}})
     assert buried == Subscription("c", Existing("c"), "/c", dead_letters=Existing(exchange="dead"))
-    every = [INVOICES, orders, audit, put, wrapped, tasks, buried]
+    every = [INVOICES, orders, audit, put, one_way, tasks, buried]
     assert [parse(each.as_json()) for each in every] == every
 
 
@@ -347,17 +344,15 @@ def test_its_name_follows_from_theirs() -> None:
         ({"path": "/{key:0}"}, "path", "is not a part of a message"),
         ({"path": "/{header:a,b}"}, "path", "is not a part of a message"),
         ({"path": "/{key"}, "path", "a brace has no partner"),
-        ({"unwrap": "message"}, "unwrap", "give parts of the JSON in the message"),
-        ({"unwrap": {"a b": "c"}}, "unwrap", "has the name of a header"),
-        ({"from": {"stream": "a"}, "unwrap": {"body": "b"}}, "from", "messages of a stream come as they are"),
-        ({"celery": True, "unwrap": {"body": "b"}}, "unwrap", "leave one of them out"),
+        ({"unwrap": {"body": "message"}}, "unwrap", "no such key; choose from"),
+        ({"from": {"stream": "a"}, "celery": True}, "from", "cannot be read from a stream"),
         ({"answers": "no"}, "answers", "give true or false"),
         ({"deadLetters": "dead"}, "deadLetters", "give {exchange: dead}"),
         ({"deadLetters": {"queue": "meshq.lost"}}, "deadLetters", "belongs to the mesh"),
         ({"deadLetters": {"queue": "invoices"}}, "deadLetters", "again and again"),
         ({"from": {"exchange": "shop"}, "deadLetters": {"exchange": "shop"}}, "deadLetters", "again and again"),
         ({"from": {"stream": "audit"}, "deadLetters": {"queue": "audit"}}, "deadLetters", "again and again"),
-        ({"deadLetters": {"queue": "dead"}, "celery": True}, "deadLetters", "out of its envelope"),
+        ({"deadLetters": {"queue": "dead"}, "celery": True}, "deadLetters", "not supported for Celery tasks"),
     ],
 )
 def test_what_is_wrong_with_a_queue_of_others(given: Any, where: str, says: str) -> None:

@@ -60,9 +60,7 @@ def test_a_list_in_yaml_or_the_same_as_json() -> None:
         ([{"event": "a", "to": TO | {"key": "{key}"}}], "{key} is not a part of a message: choose from {type}"),
         ([{"event": "a", "to": TO | {"key": "{type"}}], "a brace has no partner"),
         ([{"event": "a", "to": TO, "cloudEvents": 1}], "cloudEvents: give true or false"),
-        ([{"event": "a", "to": TO, "wrap": {"text": "a"}}], "wrap: give the headers, the body or both"),
-        ([{"event": "a", "to": TO, "wrap": {"headers": {"a b": "c"}}}], "wrap: headers have names that HTTP allows"),
-        ([{"event": "a", "to": TO, "wrap": {"body": [{"a": "{key}"}]}}], "wrap: {key} is not a part of a message"),
+        ([{"event": "a", "to": TO, "wrap": {"body": "{body}"}}], "wrap: no such key; choose from"),
         ([{"event": "a", "to": TO}] * 2, "a@1 goes to 2 places: name one"),
     ],
 )
@@ -133,23 +131,6 @@ def test_the_attributes_go_along_where_one_wishes_so() -> None:
     }
 
 
-def test_an_envelope_has_the_event_where_its_template_says() -> None:
-    wrap = {
-        "headers": {
-            "Content-Type": "application/vnd.masstransit+json",
-            "NServiceBus.EnclosedMessageTypes": "Shop.{type}",
-        },
-        "body": {"messageId": "{id}", "messageType": ["urn:message:Shop:{type}"], "message": "{body}", "times": 5},
-    }
-    (sink,) = parse_sinks([{"event": "orders.placed", "to": TO, "wrap": wrap}])
-    _, told, body = sent(sink=sink)
-    assert told["content_type"] == "application/vnd.masstransit+json"
-    assert told["headers"] == {"NServiceBus.EnclosedMessageTypes": "Shop.placed"}
-    assert body == b'{"messageId": "A-1", "messageType": ["urn:message:Shop:placed"], "message": 7, "times": 5}'
-    with pytest.raises(Refused, match="its body is not JSON"):
-        as_plain(event()._replace(body=b"<order/>"), sink, "orders", NOW_MS)
-
-
 def test_an_event_without_what_the_key_needs_is_refused() -> None:
     by_tenant = PLACED._replace(key=KeyTemplate("{header:X-Tenant}.{type}"))
     assert sent((b"x-tenant", b"berlin"), sink=by_tenant).key == "berlin.placed"
@@ -165,10 +146,6 @@ def test_its_fields_are_bounded() -> None:
     text = b"\xe9" * 30_000  # in Latin-1, which would be three times as long with the usual replacements
     _, told, _ = sent((b"X-Latin", text), (b"ce-latin", text), sink=PLACED._replace(cloudevents=True))
     assert [len(told["headers"][name].encode()) for name in ("X-Latin", "cloudEvents:latin")] == [30_000, 30_000]
-    wrap = {"headers": {"Tenant": "{header:x-tenant}", "Owner": "{header:x-tenant}"}}
-    (sink,) = parse_sinks([{"event": "orders.placed", "to": TO, "wrap": wrap}])
-    with pytest.raises(Refused, match="at most 65536 bytes"):
-        sent((b"X-Tenant", b"b" * 30_000), sink=sink)
 
 
 MAIL = Worker("mail", "shop", KeyTemplate("mail.{type}"))

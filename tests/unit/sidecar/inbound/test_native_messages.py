@@ -130,15 +130,6 @@ async def test_external_client_cannot_pass_off_its_message_as_a_mesh_record(
     assert [(each.method, each.target, each.body) for each in orders.app.requests] == [("POST", "/invoices", body)] * 2
 
 
-async def test_envelope_is_unwrapped_and_message_without_one_is_dead_lettered(harness: Harness) -> None:
-    orders = await start(harness, unwrap={"body": "message"})
-    await publish(harness, b'{"message": {"sum": 1}}')
-    await publish(harness, b"<order/>", id="m2")
-
-    assert [(each["id"], each["reason"]) for each in await harness.dead_letters("orders.v1")] == [("m2", "undecodable")]
-    assert [request.json() for request in orders.app.requests] == [{"sum": 1}]
-
-
 async def test_message_of_external_queue_is_requeued_there_only_once(harness: Harness) -> None:
     """The delivery limit of an external queue is unknown."""
     orders = await start(harness)
@@ -280,33 +271,32 @@ async def take(harness: Harness, queue: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("max_message", [2**20, 30_000], ids=["both bodies fit", "only one body fits"])
-async def test_unwrapped_message_is_returned_in_its_envelope_after_retries(harness: Harness, max_message: int) -> None:
+async def test_celery_task_is_returned_with_its_original_body_after_retries(harness: Harness, max_message: int) -> None:
     harness.broker_limits["max_message"] = max_message
-    orders = await start(harness, unwrap={"body": "message"})
+    orders = await start(harness, celery=True)
     orders.app.respond_with(503)
-    body = json.dumps({"message": {"message": "x" * 20_000}}).encode()
-    await publish_encoded(harness, with_headers({b"n": b"b\x07"}), body)
+    body = json.dumps([["x" * 20_000], {}, {}]).encode()
+    await publish(harness, body, content_type="application/json", headers={"task": "resize"})
     await asyncio.sleep(2)
     await orders.stop()
 
     result = await harness.cli("dead", "return", "orders.v1", "--all")
 
-    assert [request.json() for request in orders.app.requests] == [{"message": "x" * 20_000}] * 2
+    assert [request.json() for request in orders.app.requests] == [{"args": ["x" * 20_000], "kwargs": {}}] * 2
     assert (result.code, await harness.dead_letters("orders.v1")) == (0, [])
-    (returned,) = await take(harness, "invoices")
-    assert (returned.body, returned.encoded_properties) == (body, with_headers({b"n": b"b\x07"}))
+    assert [returned.body for returned in await take(harness, "invoices")] == [body]
 
 
-async def test_message_without_envelope_is_replayed_after_the_subscription_is_corrected(harness: Harness) -> None:
-    orders = await start(harness, unwrap={"body": "wrong"})
-    await publish(harness, b'{"message": 7}')
-    await harness.settle()
+async def test_undecodable_message_is_replayed_after_the_subscription_is_corrected(harness: Harness) -> None:
+    orders = await start(harness, celery=True)
+    await publish(harness, b"not a task")
+    assert [each["reason"] for each in await harness.dead_letters("orders.v1")] == ["undecodable"]
     await orders.stop()
-    orders = await start(harness, unwrap={"body": "message"})
+    orders = await start(harness)
 
     await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True})
 
-    assert (await orders.app.next_request()).body == b"7"
+    assert (await orders.app.next_request()).body == b"not a task"
 
 
 async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external_queue(harness: Harness) -> None:
