@@ -195,7 +195,6 @@ class SignalMetrics:
     rows: Rows
     leading: Callable[[], bool | None]
     version: str
-    knows_all_topics: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self._buckets = [0] * (len(PASS_SECONDS) + 1)
@@ -218,8 +217,6 @@ class SignalMetrics:
         if leading is not None:
             help = "1 if this replica acts for all replicas"
             yield GaugeMetricFamily("meshq_signals_leader", help, value=float(leading))
-        help = "1 if the registry has been available long enough that a topic without series is not registered"
-        yield GaugeMetricFamily("meshq_signals_topics_complete", help, value=float(self.knows_all_topics()))
         passes = HistogramMetricFamily("meshq_signals_pass_seconds", "Time to look at every topic")
         passes.add_metric([], _cumulative(PASS_SECONDS, self._buckets), self._total)
         yield passes

@@ -96,13 +96,13 @@ def signals(
     http_port: Annotated[int, port_option("/metrics, /v1/scale.")] = HTTP_PORT,
     https_port: Annotated[
         int,
-        port_option("The port for KEDA over TLS and for the External Metrics API. It is open only with a certificate."),
+        port_option("The port for the External Metrics API. It is open only with a certificate."),
     ] = HTTPS_PORT,
     listen: Annotated[str, listen_option("The address to listen on; 127.0.0.1 for this machine alone.")] = "0.0.0.0",
 ) -> None:
     """Run the server that says how many replicas are needed.
 
-    It tells KEDA, an HPA or Prometheus, or scales Deployments itself.
+    It serves KEDA and the External Metrics API, or scales Deployments directly.
 
     MESHQ_BROKER_URL, MESHQ_REGISTRY_URL and MESHQ_MESH name the mesh. The broker's figures come from
     MESHQ_MANAGEMENT_URL, or from MESHQ_PROMETHEUS_URLS with every node of the broker. MESHQ_SIGNALS_CERT and

@@ -12,6 +12,7 @@ from meshq.cli.asking import SCALE_SECONDS, ServiceAndMajor, SignalsUrl, ask, de
 from meshq.cli.given import duration_option
 from meshq.cli.show import AsFormat, ControlUrl, Format, Watch, polled, progress, show, write
 from meshq.cli.tables import Cell, Columns, Table, clean, duration, rate, shown, table
+from meshq.core.names import BadName, check_service, parse_major
 from meshq.core.scaling.values import DEFAULT_MAX
 from meshq.core.units import parse_duration_ms, show_duration_ms
 
@@ -231,7 +232,6 @@ def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
 class For(StrEnum):
     KEDA = "keda"
     HPA = "hpa"
-    PROMETHEUS_ADAPTER = "prometheus-adapter"
     DIRECT = "direct"
 
 
@@ -239,7 +239,7 @@ Kind = Annotated[
     For,
     typer.Option(
         "--for",
-        help="keda; hpa: a HorizontalPodAutoscaler that asks meshq; prometheus-adapter; or direct: meshq itself changes the replicas.",
+        help="keda: a ScaledObject; hpa: a HorizontalPodAutoscaler; direct: RBAC for meshq to scale the Deployment.",
     ),
 ]
 Version = Annotated[
@@ -250,32 +250,19 @@ Namespace = Annotated[str, typer.Option(metavar="NS", help="The namespace of the
 Deployment = Annotated[
     str | None, typer.Option(metavar="NAME", help="The name of the Deployment. Default: the service's name.")
 ]
-Least = Annotated[
+MinReplicas = Annotated[
     int | None,
-    typer.Option("--min", metavar="N", help="The least replicas. Default: as few as the way of scaling allows."),
+    typer.Option("--min", metavar="N", min=0, help="The minimum of KEDA or the HPA. Default: the lowest it supports."),
 ]
-Most = Annotated[int, typer.Option("--max", metavar="N", help="The most replicas.")]
-Wait = Annotated[
-    str | None,
-    typer.Option(
-        metavar="D",
-        help="How long a message may wait, such as 10s, instead of the service's scaling policy. Only for KEDA.",
-    ),
-]
-Quantile = Annotated[
-    float | None,
-    typer.Option(metavar="Q", help="The share of all messages that --wait holds for, such as 0.95. Only for KEDA."),
+MaxReplicas = Annotated[
+    int | None,
+    typer.Option("--max", metavar="N", min=1, help=f"The maximum of KEDA or the HPA. Default: {DEFAULT_MAX}."),
 ]
 Address = Annotated[
     str | None,
-    typer.Option(
-        metavar="HOST:PORT", help="The address of `meshq signals`. Default: meshq-signals in the same namespace."
-    ),
+    typer.Option(metavar="HOST:PORT", help="The address of `meshq signals`. Default: meshq-signals.meshq:3591."),
 ]
 Kubernetes = Annotated[str, typer.Option(metavar="VERSION", help="The cluster's version.")]
-Prometheus = Annotated[
-    str | None, typer.Option(metavar="URL", help="Have KEDA ask Prometheus at this URL instead of `meshq signals`.")
-]
 ScaleToZero = Annotated[
     bool, typer.Option("--scale-to-zero", help="The cluster has turned on the feature gate HPAScaleToZero.")
 ]
@@ -294,43 +281,40 @@ def manifest(
     version: Version = None,
     namespace: Namespace = "default",
     deployment: Deployment = None,
-    least: Least = None,
-    most: Most = DEFAULT_MAX,
-    wait: Wait = None,
-    quantile: Quantile = None,
+    min_replicas: MinReplicas = None,
+    max_replicas: MaxReplicas = None,
     address: Address = None,
     kubernetes: Kubernetes = "1.35",
-    prometheus: Prometheus = None,
     scale_to_zero: ScaleToZero = False,
     with_apiservice: WithApiservice = False,
 ) -> None:
-    """Print the Kubernetes manifests that scale a service, with comments on known traps. Pipe them into `kubectl apply
-    -f -`."""
-    from meshq.scaling.manifest_plan import BadPlan, ManifestPlan, parse_kubernetes, parse_version
-    from meshq.scaling.manifests import manifest as written
+    """Print the Kubernetes manifests that scale a service, for `kubectl apply -f -`.
 
-    name, at, major = service.partition("@")
-    if at and version is not None and version != major:
+    The scaling policy is not part of them: set it under `scale` in the route policy, with `meshq route set`.
+    """
+    from meshq.scaling.manifests import ManifestOptionError, ManifestOptions, parse_kubernetes_version, render
+
+    name, at, suffix = service.partition("@")
+    if at and version is not None and version != suffix:
         raise typer.BadParameter(f"{service} names another version already", param_hint="--version")
-    said = major if at else version
+    major = suffix if at else version
     try:
-        plan = ManifestPlan(
-            service=name,
-            major=None if said is None else parse_version(said),
+        options = ManifestOptions(
+            service=check_service(name),
+            major=None if major is None else parse_major(major),
             namespace=namespace,
-            deployment=deployment or "",
-            min=least,
-            max=most,
-            wait=wait,
-            quantile=quantile,
-            address=address or "",
-            kubernetes=parse_kubernetes(kubernetes),
-            prometheus=prometheus or "",
+            deployment=deployment or name,
+            min=min_replicas,
+            max=max_replicas,
+            address=address,
+            kubernetes=parse_kubernetes_version(kubernetes),
             scale_to_zero=scale_to_zero,
             with_apiservice=with_apiservice,
         )
-        text = written(plan, kind.value)
-    except BadPlan as error:
+        text = render(options, kind.value)
+    except BadName as error:
+        raise typer.BadParameter(str(error)) from error
+    except ManifestOptionError as error:
         raise typer.BadParameter(str(error), param_hint=error.option) from error
     typer.echo(text, nl=False)
 

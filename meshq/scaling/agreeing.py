@@ -13,15 +13,14 @@ from typing import NamedTuple
 
 from meshq.core.scaling.values import STALE_AFTER
 from meshq.ports import BEGINNING, Announced, Clock, Registry, RegistryAway
-from meshq.scaling.figures import Wishes
 
 log = logging.getLogger(__name__)
 
 ORDERED_WITHIN = 600.0
 """Seconds after which a new replica ignores a number that was ordered."""
 
-Answers = Mapping[tuple[str, Wishes], int]
-"""Replicas by topic and by the client's wishes."""
+Answers = Mapping[str, int]
+"""Desired replicas by topic."""
 
 
 class Word(NamedTuple):
@@ -98,14 +97,13 @@ class Agreeing:
 
 def _written(word: Word) -> str:
     """Without spaces, because the registry keeps it as one word."""
-    answers = [[topic, *wishes, count] for (topic, wishes), count in word.answers.items()]
-    return json.dumps([word.since_ms, word.by, word.at_ms, answers], separators=(",", ":"))
+    return json.dumps(word, separators=(",", ":"))
 
 
 def _read(text: str) -> Word | None:
     """None if the text is malformed or comes from another version of meshq."""
     try:
         since_ms, by, at_ms, answers = json.loads(text)
-        return Word(since_ms, by, at_ms, {(topic, Wishes(*wishes)): int(count) for topic, *wishes, count in answers})
-    except (ValueError, TypeError):
+        return Word(since_ms, by, at_ms, {topic: int(count) for topic, count in answers.items()})
+    except (ValueError, TypeError, AttributeError):
         return None

@@ -30,7 +30,6 @@ from meshq.ports import Clock
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment, parse_targets
 from meshq.scaling.external_metrics import why_not_served
 from meshq.scaling.figures import GAUGES, LABELS, rows
-from meshq.scaling.first_start import knows_all_topics
 from meshq.scaling.http import HttpApi
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.sampler import Leading, ListQueues, Sampler
@@ -167,14 +166,7 @@ class SignalsServer:
 
     async def _serve(self, listen: str, ports: SignalsPorts) -> SignalsPorts:
         sampler = self._sampler
-        metrics = SignalMetrics(
-            GAUGES,
-            LABELS,
-            lambda: rows(sampler),
-            lambda: sampler.leading,
-            __version__,
-            lambda: knows_all_topics(sampler),
-        )
+        metrics = SignalMetrics(GAUGES, LABELS, lambda: rows(sampler), lambda: sampler.leading, __version__)
         sampler.on_look(metrics.pass_took)
         api = HttpApi(sampler, metrics.render, CONTENT_TYPE)
         keda, http = KedaServer(KedaScaler(sampler)), Server()

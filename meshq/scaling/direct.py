@@ -5,7 +5,7 @@ only grow. More replicas are ordered at once. To remove replicas, the least busy
 pods are deleted when they have finished their messages (meshq.core.scaling.deployment). A failure is logged once and
 retried in the next pass; other Deployments are not affected.
 
-MESHQ_SIGNALS_DIRECT lists the Deployments and their topics: `shop/orders-v2=orders.v2`, `shop/orders-v2=orders.v2:1-5`.
+MESHQ_SIGNALS_DIRECT lists the Deployments and their topics: `shop/orders-v2=orders.v2,shop/billing=billing.v1`.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ from meshq.core.names import BadName, check_service, parse_topic
 from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, Scale, ScalingSteps, planned, straight
 from meshq.core.scaling.values import EVERY
 from meshq.ports import Clock, RegistryAway
-from meshq.scaling.figures import Signals, Wishes
+from meshq.scaling.figures import Signals
 from meshq.scaling.first_start import needs_first_start
 from meshq.tasks import happens
 
 log = logging.getLogger(__name__)
-FORM = "<namespace>/<deployment>=<service>.v<major>[:<min>-<max>]"
-_TARGET = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:\s]+)(?::(\d{1,5})-(\d{1,5}))?", re.ASCII)
+FORM = "<namespace>/<deployment>=<service>.v<major>"
+_TARGET = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:\s]+)(:.*)?", re.ASCII)
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
 
 
@@ -34,9 +34,6 @@ class ScaledDeployment(NamedTuple):
     namespace: str
     deployment: str
     topic: str
-    min: int | None = None
-    """None: as in the service's scaling policy."""
-    max: int | None = None
 
     @property
     def name(self) -> str:
@@ -48,7 +45,7 @@ def parse_target(text: str) -> ScaledDeployment:
     match = _TARGET.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:120]!r} is not a Deployment to scale: {FORM}")
-    namespace, deployment, topic, least, most = match.groups()
+    namespace, deployment, topic, bounds = match.groups()
     for name in (namespace, deployment):
         if len(name) > 253 or _NAME.fullmatch(name) is None:
             raise ValueError(f"{name[:80]!r} is not a name of a namespace or Deployment")
@@ -56,13 +53,12 @@ def parse_target(text: str) -> ScaledDeployment:
         check_service(parse_topic(topic)[0])
     except BadName as error:
         raise ValueError(f"{text[:120]!r}: {error}") from error
-    if least is None:
-        return ScaledDeployment(namespace, deployment, topic)
-    if int(least) > int(most):
-        raise ValueError(f"{text[:120]!r}: the lowest number of replicas is above the highest")
-    if int(most) < 1:
-        raise ValueError(f"{text[:120]!r}: with at most 0 no replica could run; give at least 1")
-    return ScaledDeployment(namespace, deployment, topic, int(least), int(most))
+    if bounds:
+        raise ValueError(
+            f"{text[:120]!r}: remove {bounds[:20]!r}, and set scale.min and scale.max in the service's route policy "
+            "(`meshq route set SERVICE --file FILE`)"
+        )
+    return ScaledDeployment(namespace, deployment, topic)
 
 
 def parse_targets(text: str) -> tuple[ScaledDeployment, ...]:
@@ -138,11 +134,11 @@ class DirectScaler:
         self._called.set()
 
     async def _follow(self, target: ScaledDeployment) -> None:
-        signal = self._signals.of_topic(target.topic, Wishes(min=target.min, max=target.max))
+        signal = self._signals.of_topic(target.topic)
         try:
             if signal is None:
                 if needs_first_start(self._signals, target.topic, only_from_zero=True):
-                    await self._bring(target, target.min or 1, stale=True)
+                    await self._bring(target, 1, stale=True)
             elif signal.decision.desired is not None:
                 await self._bring(target, signal.decision.desired, signal.decision.stale)
             else:

@@ -4,29 +4,11 @@ A stale or unknown figure has no value and no series: a 0 would be mistaken for 
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from meshq.core.names import topic
 from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
-
-
-class Wishes(NamedTuple):
-    """A client's overrides for the fields of the service's ScalingPolicy. None keeps the service's value."""
-
-    wait: float | None = None
-    quantile: float | None = None
-    min: int | None = None
-    max: int | None = None
-    lead: float | None = None
-    idle: float | None = None
-    stabilization: float | None = None
-
-    def applied(self, policy: ScalingPolicy) -> ScalingPolicy:
-        return replace(policy, **{name: value for name, value in self._asdict().items() if value is not None})
-
-
-NO_WISHES = Wishes()
 
 
 class Decided(NamedTuple):
@@ -52,10 +34,9 @@ class Signal:
 
 
 class Signals(Protocol):
-    def of_topic(self, topic: str, wishes: Wishes = NO_WISHES) -> Signal | None:
-        """None if the topic is unknown or has not been sampled yet. New wishes are answered from the stored samples and
-        forgotten ten minutes after their last use. A bare service name stands for its current major version and the
-        versions that are replacing it (workloads.py).
+    def of_topic(self, topic: str) -> Signal | None:
+        """None if the topic is unknown or has not been sampled yet. A bare service name stands for its current major
+        version and the versions that are replacing it (workloads.py).
         """
 
     def of_service(self, service: str) -> Sequence[Signal]:

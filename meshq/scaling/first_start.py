@@ -15,14 +15,6 @@ from meshq.scaling.figures import Signals
 logger = logging.getLogger(__name__)
 
 
-def knows_all_topics(signals: Signals) -> bool:
-    """Whether a topic without a signal certainly has no running instance.
-
-    A registry that has just become available may have lost its data, and instances need time to register again.
-    """
-    return (signals.registry_available_for or 0.0) >= RETURN_WITHIN
-
-
 def needs_first_start(signals: Signals, topic: str, *, only_from_zero: bool = False) -> bool:
     """Return whether to request one replica for a topic that has no signal.
 
@@ -31,7 +23,9 @@ def needs_first_start(signals: Signals, topic: str, *, only_from_zero: bool = Fa
         topic: The topic, or the name of a service.
         only_from_zero: The caller leaves running replicas alone, so it need not wait for them to register again.
     """
-    needed = signals.registry_available_for is not None if only_from_zero else knows_all_topics(signals)
+    # A registry that has just become available may have lost its data, and instances need time to register again.
+    available_for = signals.registry_available_for
+    needed = available_for is not None and (only_from_zero or available_for >= RETURN_WITHIN)
     if needed:
         _log_once(topic)
     return needed

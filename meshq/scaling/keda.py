@@ -3,11 +3,13 @@
 The only metric is `desired_replicas`, with a target of 1 per replica, so KEDA's HPA has nothing left to decide. Stale
 or unknown figures are refused as unavailable, and then KEDA leaves the replicas as they are.
 
-The metadata of a trigger of type `external` or `external-push` names the topic and its scaling policy."""
+The metadata of a trigger of type `external` or `external-push` names the service and its major version. The scaling
+policy is part of the service's route policy."""
 
 import asyncio
 import re
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import fields
 from difflib import get_close_matches
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -15,14 +17,14 @@ from weakref import WeakValueDictionary
 from meshq.core.errors import Code, refuse
 from meshq.core.maps import BadMap, MapReader
 from meshq.core.names import check_service, parse_major, topic
-from meshq.core.scaling.policy import ANY_MAX, read_policy
-from meshq.core.scaling.values import EVERY
+from meshq.core.scaling.values import EVERY, ScalingPolicy
 from meshq.core.selectors import parse_selector
-from meshq.scaling.figures import NO_WISHES, Signal, Signals, Wishes, desired, why_missing, why_unknown
+from meshq.scaling.figures import Signal, Signals, desired, why_missing, why_unknown
 from meshq.scaling.first_start import needs_first_start
 from meshq.tasks import happens
 
-KEYS = ("service", "version", *Wishes._fields)
+KEYS = ("service", "version")
+POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy))
 ALIKE = 0.8
 """The difflib similarity at which an unknown key counts as a misspelling."""
 FROM_ENVIRONMENT = "FromEnv"
@@ -34,7 +36,6 @@ class Trigger(NamedTuple):
     service: str
     major: int | None
     """None: the current one, and the versions that replace it in a rollout."""
-    wishes: Wishes
 
     @property
     def topic(self) -> str:
@@ -45,27 +46,27 @@ def read(metadata: Mapping[str, str]) -> Trigger:
     """Ignores KEDA's own keys. Raises Refused (bad-request) with every fault."""
     given = {key.removesuffix(FROM_ENVIRONMENT): text for key, value in metadata.items() if (text := value.strip())}
     reading = MapReader(given, tuple(given), "{service: orders}")
-    reading.faults += [
-        (key[:40], f"is not a key of this trigger; did you mean {meant}?")
-        for key in metadata
-        if (meant := _misspelt(key))
-    ]
+    reading.faults += [(key[:40], error) for key in metadata if (error := _key_error(key))]
     if "service" not in given:
         reading.faults.append(("service", "is required: the name of a service, such as orders"))
-    asked = Trigger(
-        reading.take("service", check_service, ""),
-        reading.take("version", _major, None),
-        reading.take_all(lambda: _wishes(given), NO_WISHES),
-    )
+    asked = Trigger(reading.take("service", check_service, ""), reading.take("version", _major, None))
     if reading.faults:
         raise refuse(Code.BAD_REQUEST, f"the trigger's metadata: {BadMap(reading.faults)}")
     return asked
 
 
-def _misspelt(key: str) -> str:
-    """The key that was meant, "" if there is none."""
+def _key_error(key: str) -> str:
+    """The error for a scaling policy key or a misspelled key; "" for any other key, which may be KEDA's own."""
     key = key.removesuffix(FROM_ENVIRONMENT)
-    return "" if key in KEYS else next(iter(get_close_matches(key.lower(), KEYS, n=1, cutoff=ALIKE)), "")
+    similar = get_close_matches(key.lower(), KEYS + POLICY_KEYS, n=1, cutoff=ALIKE)
+    if key in KEYS or not similar:
+        return ""
+    if similar[0] in KEYS:
+        return f"is not a key of this trigger; did you mean {similar[0]}?"
+    return (
+        f"belongs to the scaling policy. Remove it from the trigger and set scale.{similar[0]} in the service's route "
+        "policy (`meshq route set SERVICE --file FILE`)"
+    )
 
 
 def _major(text: str) -> int:
@@ -75,13 +76,6 @@ def _major(text: str) -> int:
     if one is None:
         raise ValueError(f"{text[:40]!r} does not name one major version: give 2, ^2 or 2.1.0")
     return parse_major(one[1])
-
-
-def _wishes(given: Mapping[str, str]) -> Wishes:
-    """Raises BadMap."""
-    wished = {key: given[key] for key in Wishes._fields if key in given}
-    policy = read_policy(wished, ANY_MAX)
-    return Wishes(**{key: getattr(policy, key) for key in wished})
 
 
 class KedaScaler:
@@ -110,17 +104,11 @@ class KedaScaler:
     def desired(self, metadata: Mapping[str, str]) -> int:
         """Raises Refused (unavailable) if the number is stale or unknown."""
         asked = read(metadata)
-        signal = self._signals.of_topic(asked.topic, asked.wishes)
+        signal = self._signals.of_topic(asked.topic)
         if signal is None:
             if needs_first_start(self._signals, asked.topic):
-                return asked.wishes.min or 1
+                return 1
             raise refuse(Code.UNAVAILABLE, why_missing(self._signals, asked.service, asked.major))
-        if signal.policy.min > signal.policy.max:
-            raise refuse(
-                Code.BAD_REQUEST,
-                f"the trigger's metadata: with the scaling policy of {asked.service} min is {signal.policy.min} and max "
-                f"{signal.policy.max}; give both",
-            )
         replicas = desired(signal)
         if replicas is None:
             raise refuse(Code.UNAVAILABLE, why_unknown(self._signals, signal))
@@ -133,7 +121,7 @@ class KedaScaler:
         while not self._closing:
             # Taken before the look, so that a change during the look is not missed.
             changed = self._changes.setdefault(asked.service, asyncio.Event())
-            if (signal := self._signals.of_topic(asked.topic, asked.wishes)) is not None:
+            if (signal := self._signals.of_topic(asked.topic)) is not None:
                 active = _active(signal)
                 if active is not None and (active is not told or _asleep(signal)):
                     told = active

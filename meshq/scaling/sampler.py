@@ -22,7 +22,7 @@ from meshq.core.scaling.values import EVERY, ScalingPolicy
 from meshq.ports import Announced, Clock, QueueStats, Registry, RegistryAway, Store, StoreAway
 from meshq.restoring import Restoring
 from meshq.scaling.agreeing import Agreeing
-from meshq.scaling.figures import NO_WISHES, Signal, Wishes
+from meshq.scaling.figures import Signal
 from meshq.scaling.sampling import Observation, Sampling
 from meshq.scaling.table import SignalTable
 from meshq.scaling.workloads import Topic, Wholes, topics, wholes
@@ -104,8 +104,8 @@ class Sampler:
         self._callbacks: list[Callable[[str], None]] = []
         self._look_took: Callable[[float], None] = lambda seconds: None
 
-    def of_topic(self, topic: str, wishes: Wishes = NO_WISHES) -> Signal | None:
-        return self._table.signal(topic, wishes)
+    def of_topic(self, topic: str) -> Signal | None:
+        return self._table.signal(topic)
 
     def of_service(self, service: str) -> list[Signal]:
         return self._table.signals(service)

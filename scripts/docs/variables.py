@@ -53,7 +53,7 @@ OTHERS = {
     "MESHQ_SIGNALS_DIRECT": Variable(
         "list",
         "none",
-        "Deployments that `meshq signals` scales itself: `namespace/deployment=service.vN[:min-max]`.",
+        "Deployments that `meshq signals` scales itself: `namespace/deployment=service.vN`.",
     ),
     "MESHQ_SIGNALS_CERT": Variable(
         "path", "none", "The certificate for gRPC and HTTPS. Without it there is no TLS and no port 3593."

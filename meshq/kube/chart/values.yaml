@@ -42,7 +42,7 @@ control:
   # No limit for the CPU: it slows answers down long before the node is busy.
   resources: {requests: {cpu: 50m, memory: 96Mi}, limits: {memory: 512Mi}}
 
-# `meshq signals`: how many replicas each service needs, for KEDA, an HPA or Prometheus.
+# `meshq signals`: how many replicas each service needs, for KEDA, an HPA or direct scaling.
 signals:
   enabled: true
   replicas: 2

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshq.core.names import topic
 from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
-from meshq.scaling.figures import NO_WISHES, Signal, Wishes
+from meshq.scaling.figures import Signal
 
 NOW_MS = 2_000_000_000_000
 TERMS: Mapping[str, float | None] = {"arrivalRate": 12.5, "serviceSeconds": 0.05, "oldestAgeSeconds": 1.5}
@@ -52,8 +52,6 @@ class ToldSignals:
         """The major that is meant by the name of a service alone."""
         self.leading: bool | None = None
         self.leader = ""
-        self.wishes: list[Wishes] = []
-        """All that were heard."""
         self.looked = asyncio.Event()
         """Somebody asked for a topic or a service."""
         self.watchers: list[Callable[[str], None]] = []
@@ -75,11 +73,9 @@ class ToldSignals:
     def forget(self) -> None:
         self._told.clear()
 
-    def of_topic(self, topic: str, wishes: Wishes = NO_WISHES) -> Signal | None:
-        self.wishes.append(wishes)
+    def of_topic(self, topic: str) -> Signal | None:
         self.looked.set()
-        found = self._told.get(topic, self._told.get(f"{topic}.v{self.current}"))
-        return None if found is None else replace(found, policy=wishes.applied(found.policy))
+        return self._told.get(topic, self._told.get(f"{topic}.v{self.current}"))
 
     def of_service(self, service: str) -> Sequence[Signal]:
         self.looked.set()

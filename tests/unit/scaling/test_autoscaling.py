@@ -147,7 +147,6 @@ async def test_long_requests_keep_the_replicas_that_they_occupy(harness: Harness
     assert (await signal(harness))["terms"]["atWork"] == 3
     scaler = KedaScaler(sampler)
     assert scaler.desired({"service": "orders"}) == scaler.desired({"service": "orders", "version": "1"}) == 3
-    assert scaler.desired({"service": "orders", "idle": "5s"}) == 3
 
 
 async def test_backlog_adds_replicas_according_to_the_reported_service_time_and_capacity(harness: Harness) -> None:
@@ -260,10 +259,11 @@ async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_
             await checkout.send("orders")
         requests[name] = await pods[name].app.next_requests(count)
     await asyncio.sleep(6)
+    await harness.set_route("orders", scale={"max": 2})
     cluster, leader = FakeDeployment(list(pods)), Leading(harness.store, "signals-1")
     sampler = harness.sampler(role=leader)
     drains = Drains(lambda topic: instances(sampler.picture, topic), harness.registry.order_drain, harness.clock)
-    scaler = DirectScaler(sampler, cluster, [ScaledDeployment("shop", "orders", "orders.v1", 0, 2)], drains)  # type: ignore[arg-type]
+    scaler = DirectScaler(sampler, cluster, [ScaledDeployment("shop", "orders", "orders.v1")], drains)  # type: ignore[arg-type]
     for component in (leader, sampler, scaler):
         harness.spawn(component.run())
 

@@ -1,4 +1,4 @@
-"""The decisions by topic and by the wishes of whoever asks."""
+"""The decisions by topic."""
 
 from dataclasses import replace
 from typing import Any
@@ -7,8 +7,7 @@ import pytest
 
 from meshq.core.names import parse_version
 from meshq.core.scaling.values import EVERY, Sample, ScalingPolicy
-from meshq.scaling.figures import NO_WISHES, Wishes
-from meshq.scaling.table import FORGOTTEN, KEPT, MAX_WISHES, SignalTable
+from meshq.scaling.table import SignalTable
 from meshq.scaling.workloads import Topic
 from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NOTHING
 
@@ -38,8 +37,8 @@ class Looks:
     def at_ms(self) -> int:
         return round(self.at * 1000)
 
-    def desired(self, wishes: Wishes = NO_WISHES) -> int | None:
-        signal = self.table.signal("orders.v2", wishes)
+    def desired(self) -> int | None:
+        signal = self.table.signal("orders.v2")
         assert signal is not None
         return signal.decision.desired
 
@@ -81,61 +80,6 @@ def test_a_policy_that_changes_holds_from_the_next_look_on() -> None:
     assert looks.desired() == 3
 
 
-# --- wishes ---------------------------------------------------------------------------------------------------------------------
-
-
-def test_wishes_are_answered_from_the_samples_that_are_there() -> None:
-    looks = Looks(ORDERS)
-    for _ in range(KEPT):
-        looks.look(replicas=2, ready=2)
-    assert looks.desired(Wishes(min=5)) == 5
-    assert looks.desired() == 2
-    signal = looks.table.signal("orders.v2", Wishes(min=5, wait=3.0))
-    assert signal is not None
-    assert signal.policy == replace(POLICY, min=5, wait=3.0)
-
-
-def test_wishes_remember_as_the_policy_does() -> None:
-    looks = Looks(ORDERS)
-    looks.look(replicas=2, ready=2)
-    patient, hasty = Wishes(idle=600.0), Wishes(idle=10.0)
-    assert looks.desired(patient) == looks.desired(hasty) == 2
-    for _ in range(4):
-        looks.look()
-    assert (looks.desired(patient), looks.desired(hasty)) == (2, 0)
-
-
-def test_wishes_that_nobody_has_any_more_are_dropped() -> None:
-    """Of one followed all the time it is known that there was a message; of one that begins anew, not."""
-    looks, wishes = Looks(ORDERS), Wishes(idle=FORGOTTEN + 120.0)
-    looks.look(in_flight=1)
-    assert looks.desired(wishes) == 1
-    looks.look(in_flight=0, replicas=0, ready=0)
-    for _ in range(round(FORGOTTEN / EVERY) - 1):
-        looks.look()
-    assert looks.desired(wishes) == 1, "it is remembered"
-    for _ in range(round(FORGOTTEN / EVERY) + 2):
-        looks.look()
-    assert looks.desired(wishes) == 0
-
-
-def test_too_many_wishes_drop_the_one_asked_for_longest_ago() -> None:
-    looks = Looks(ORDERS)
-    looks.look(in_flight=1)
-    wishes = [Wishes(idle=3600.0 + number) for number in range(MAX_WISHES + 1)]
-    for each in wishes[:MAX_WISHES]:
-        assert looks.desired(each) == 1
-    looks.look(in_flight=0, replicas=0, ready=0)
-    for each in wishes[1:MAX_WISHES]:
-        looks.desired(each)
-    looks.desired(wishes[-1])
-    for _ in range(KEPT):
-        looks.look()
-    assert looks.desired(wishes[1]) == 1, "asked for lately"
-    assert looks.desired(wishes[0]) == 0, "begun anew from the samples that are left"
-    assert looks.desired() == 1
-
-
 # --- wakes ----------------------------------------------------------------------------------------------------------------------
 
 
@@ -152,17 +96,6 @@ def test_a_wake_is_for_what_has_no_replica() -> None:
     assert looks.desired() == 1
 
 
-def test_a_wake_is_for_all_wishes() -> None:
-    looks = Looks(ORDERS)
-    looks.look(replicas=0, ready=0)
-    assert looks.desired(Wishes(max=3)) == 0
-    looks.table.wake("orders.v2", looks.at, looks.at_ms)
-    assert looks.desired(Wishes(max=3)) == 1
-    assert looks.desired(Wishes(max=5)) == 1, "of one who comes just then too"
-    looks.look()
-    assert looks.desired(Wishes(max=5)) == 1
-
-
 # --- what is not known ------------------------------------------------------------------------------------------------------------
 
 
@@ -171,7 +104,7 @@ def test_figures_that_are_missing_leave_what_is_there() -> None:
     looks.look(replicas=4, ready=4)
     for _ in range(200):
         looks.look(**NO_COUNTS, **NO_REGISTRY)
-        assert looks.desired() == looks.desired(Wishes(max=7)) == 4
+        assert looks.desired() == 4
 
 
 # --- leads ----------------------------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
 from meshq.ports import RegistryAway
 from meshq.scaling.direct import PATIENCE, DirectScaler, Drains, ScaledDeployment, parse_target, parse_targets
 from meshq.scaling.external_metrics import why_not_served
-from meshq.scaling.figures import NO_WISHES, Signal, Wishes
+from meshq.scaling.figures import Signal
 from meshq.tasks import Tasks
 from tests.support.fakes.doubles import until
 from tests.support.fakes.kube_api import COST, KubeApi, serving
@@ -37,7 +37,6 @@ class Decided:
 
     def __init__(self) -> None:
         self.decisions: dict[str, Decision] = {}
-        self.wishes: list[Wishes] = []
         self.leading: bool | None = True
         self.leader = "this"
         self.fault = ""
@@ -49,8 +48,7 @@ class Decided:
         for callback in list(self._callbacks):
             callback(topic)
 
-    def of_topic(self, topic: str, wishes: Wishes = NO_WISHES) -> Signal | None:
-        self.wishes.append(wishes)
+    def of_topic(self, topic: str) -> Signal | None:
         service, _, major = topic.partition(".v")
         decision = self.decisions.get(topic)
         return decision and Signal(service, int(major), topic, f"{major}.0.0", ScalingPolicy(), NOTHING, decision, 0)
@@ -428,15 +426,6 @@ def test_what_another_leader_ordered_is_nothing_to_wonder_about(
     assert warnings(caplog) == []
 
 
-def test_a_targets_own_bounds_are_its_wishes(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with rig(tmp_path, targets=[ORDERS._replace(min=2, max=9)]) as shop:
-            await shop.look(5)
-            assert shop.signals.wishes == [Wishes(min=2, max=9)]
-
-    asyncio.run(story())
-
-
 # --- faults -----------------------------------------------------------------------------------------------------------------
 
 
@@ -778,9 +767,9 @@ def test_a_pod_is_known_by_its_instances_id(pod: str) -> None:
 
 
 def test_targets_as_they_are_written() -> None:
-    assert parse_targets("shop/orders=orders.v2, shop/billing-v1=billing.v1:0-5,") == (
+    assert parse_targets("shop/orders=orders.v2, shop/billing-v1=billing.v1,") == (
         ORDERS,
-        ScaledDeployment("shop", "billing-v1", "billing.v1", 0, 5),
+        ScaledDeployment("shop", "billing-v1", "billing.v1"),
     )
 
 
@@ -791,8 +780,7 @@ def test_targets_as_they_are_written() -> None:
         ("shop/orders=orders", "is not a topic"),
         ("shop/Orders=orders.v2", "is not a name of a namespace or Deployment"),
         ("shop/orders=lost.v2", "reserved word"),
-        ("shop/orders=orders.v2:5-1", "the lowest number of replicas is above the highest"),
-        ("shop/orders=orders.v2:0-0", "no replica could run"),
+        ("shop/orders=orders.v2:1-5", "set scale.min and scale.max in the service's route policy"),
     ],
 )
 def test_a_target_that_makes_no_sense(text: str, said: str) -> None:

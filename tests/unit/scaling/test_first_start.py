@@ -16,7 +16,7 @@ from meshq.scaling.sampler import Leading, Sampler
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import Harness
 
-TRIGGER = {"service": "mailer", "version": "2", "idle": "1s"}
+TRIGGER = {"service": "mailer", "version": "2"}
 
 
 def run_sampler(harness: Harness) -> Sampler:
@@ -35,6 +35,7 @@ def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desire
 
 async def test_new_version_gets_a_replica_until_it_has_been_ready_and_is_not_started_again(harness: Harness) -> None:
     await (await harness.start("mailer", "1.0.0")).terminate()
+    await harness.set_route("mailer", scale={"idle": "1s"})
     scaler = KedaScaler(run_sampler(harness))
     activity = scaler.activity(TRIGGER)
     assert await anext(activity) is True

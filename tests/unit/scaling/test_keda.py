@@ -18,7 +18,6 @@ import uvloop
 
 from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.tls import Served, ServerFiles, load_server_files
-from meshq.scaling.figures import Wishes
 from meshq.scaling.keda import KedaScaler
 from tests.support.fakes.signals import AWAY, ToldSignals, signal, stale
 from tests.support.http_tools import within
@@ -142,16 +141,6 @@ def test_active_is_who_should_have_a_replica(run: Run, signals: ToldSignals) -> 
         signals.tell(signal(desired=0, replicas=0))
         assert await client.is_active() is False
         assert await client.desired(ORDERS) == ("desired_replicas", 0, 0.0)
-
-    run(scene)
-
-
-def test_wishes_go_on_to_the_signals(run: Run, signals: ToldSignals) -> None:
-    async def scene(client: Client) -> None:
-        await client.desired({**ORDERS, "wait": "2s", "max": "40"})
-        assert signals.wishes == [Wishes(wait=2.0, max=40)]
-        code, said = await refusal(client.is_active({**ORDERS, "min": "30"}))
-        assert (code, "min is 30 and max 20" in said) == (INVALID, True)
 
     run(scene)
 

@@ -3,34 +3,25 @@
 import pytest
 
 from meshq.core.errors import Code, Refused
-from meshq.scaling.figures import NO_WISHES, Wishes
 from meshq.scaling.keda import Trigger, read
 
 
 @pytest.mark.parametrize(
     ("metadata", "asked"),
     [
-        ({"service": "orders"}, Trigger("orders", None, NO_WISHES)),
-        ({"service": "orders", "version": ""}, Trigger("orders", None, NO_WISHES)),
-        ({"service": " orders ", "version": "2"}, Trigger("orders", 2, NO_WISHES)),
-        ({"service": "orders", "version": "^2"}, Trigger("orders", 2, NO_WISHES)),
-        ({"service": "orders", "version": "2.1.0"}, Trigger("orders", 2, NO_WISHES)),
-        ({"service": "orders", "version": "~0.3"}, Trigger("orders", 0, NO_WISHES)),
-        ({"serviceFromEnv": "orders", "versionFromEnv": "2"}, Trigger("orders", 2, NO_WISHES)),
-        (
-            {
-                "service": "orders", "wait": "2s", "quantile": "0.99", "min": "1", "max": "30", "lead": "500ms",
-                "idle": "5m", "stabilization": "0s",
-            },
-            Trigger("orders", None, Wishes(2.0, 0.99, 1, 30, 0.5, 300.0, 0.0)),
-        ),
-        ({"service": "orders", "min": "30"}, Trigger("orders", None, Wishes(min=30))),
+        ({"service": "orders"}, Trigger("orders", None)),
+        ({"service": "orders", "version": ""}, Trigger("orders", None)),
+        ({"service": " orders ", "version": "2"}, Trigger("orders", 2)),
+        ({"service": "orders", "version": "^2"}, Trigger("orders", 2)),
+        ({"service": "orders", "version": "2.1.0"}, Trigger("orders", 2)),
+        ({"service": "orders", "version": "~0.3"}, Trigger("orders", 0)),
+        ({"serviceFromEnv": "orders", "versionFromEnv": "2"}, Trigger("orders", 2)),
         (
             {"service": "orders", "scalerAddress": "meshq-signals:3591", "enableTLS": "true", "caCert": "x"},
-            Trigger("orders", None, NO_WISHES),
+            Trigger("orders", None),
         ),
     ],
-)  # fmt: skip
+)
 def test_what_is_asked(metadata: dict[str, str], asked: Trigger) -> None:
     assert read(metadata) == asked
 
@@ -45,13 +36,6 @@ def test_what_is_asked(metadata: dict[str, str], asked: Trigger) -> None:
         ({"service": "orders", "version": "latest"}, "version: 'latest' does not name one major version"),
         ({"service": "orders", "version": "two"}, "version: 'two' is not a version selector"),
         ({"service": "orders", "version": "9999999999"}, "version: '9999999999' is not a "),
-        ({"service": "orders", "wait": "10"}, "wait: '10' is not a duration"),
-        ({"service": "orders", "wait": "0s"}, "wait: no number of replicas can meet 0s"),
-        ({"service": "orders", "quantile": "95"}, "quantile: '95' is not a share of the messages"),
-        ({"service": "orders", "min": "-1"}, "min: '-1' is not a number of replicas"),
-        ({"service": "orders", "max": "0"}, "max: with 0 no replica could ever run"),
-        ({"service": "orders", "min": "5", "max": "4"}, "min: 5 is above max, which is 4"),
-        ({"service": "orders", "quantil": "0.9"}, "quantil: is not a key of this trigger; did you mean quantile?"),
         ({"Service": "orders"}, "Service: is not a key of this trigger; did you mean service?"),
     ],
 )
@@ -67,3 +51,11 @@ def test_all_faults_are_told_at_once() -> None:
         read({"version": "x", "max": "many", "lead": "soon"})
     detail = refused.value.problem.detail
     assert all(f"{key}: " in detail for key in ("service", "version", "max", "lead"))
+
+
+@pytest.mark.parametrize(
+    "key", ["wait", "quantile", "min", "max", "lead", "idle", "stabilization", "maxFromEnv", "Idle"]
+)
+def test_scaling_policy_key_is_rejected_with_its_place_in_the_route_policy(key: str) -> None:
+    with pytest.raises(Refused, match=rf"{key}: .* scale\.\w+ in the service's route policy .*meshq route set"):
+        read({"service": "orders", key: "1"})

@@ -6,15 +6,14 @@ import pytest
 
 from meshq.core.scaling.values import EVERY, ScalingPolicy
 from meshq.ports import Announced
-from meshq.scaling.figures import NO_WISHES, Wishes
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import Harness, Pod
 
 TOPIC = "orders.v2"
 
 
-def desired(sampler: Sampler, wishes: Wishes = NO_WISHES) -> int | None:
-    signal = sampler.of_topic(TOPIC, wishes)
+def desired(sampler: Sampler) -> int | None:
+    signal = sampler.of_topic(TOPIC)
     assert signal is not None
     return signal.decision.desired
 
@@ -126,7 +125,7 @@ async def test_activation_does_not_wait_for_the_next_evaluation(harness: Harness
     await harness.settle()
 
     assert changes == [TOPIC]
-    assert desired(sampler) == desired(sampler, Wishes(max=2)) == 1
+    assert desired(sampler) == 1
     await asyncio.sleep(3 * EVERY)
     assert desired(sampler) == 1, "the message may still be in transit"
 
