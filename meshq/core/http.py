@@ -40,6 +40,10 @@ class HttpRequest(NamedTuple):
     difference."""
 
 
+RAW_REQUEST = "meshq.request"
+"""The key of the HttpRequest in an ASGI scope. ASGI's own keys lose the case of header names and an empty query."""
+
+
 @lru_cache(maxsize=64)
 def only_method(method: bytes) -> HttpRequest:
     """A request with only its method, for `Exchange.forget_request`."""

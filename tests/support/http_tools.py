@@ -213,7 +213,7 @@ class MemoryOwner:
         for callback in due:
             callback()
 
-    def opened(self, connection: Connection) -> None:
+    def opened(self, connection: Connection, client: str) -> None:
         pass
 
     def lost(self, connection: Connection) -> None:

@@ -12,8 +12,9 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from itertools import islice
+from typing import Protocol
 
-from meshq.adapters.http.acceptor import BACKLOG, Acceptor, NewClients
+from meshq.adapters.http.acceptor import BACKLOG, Acceptor, NewClients, Welcome
 from meshq.adapters.http.by_client import ByClient
 from meshq.adapters.http.connection import Connection, Guest, Http2, HttpConnection
 from meshq.adapters.http.request import Limits
@@ -34,11 +35,22 @@ Greet = Callable[[asyncio.Transport, str | None], Guest]
 """Identifies a new client. The string is the client's address, if a load balancer names one."""
 
 
+class Supervised(Protocol):
+    """A connection whose limits the server enforces."""
+
+    def refuse_entry(self, limit: int) -> None:
+        """Respond with 503, because `limit` connections are open."""
+
+    def sweep(self, now: float) -> None: ...
+    def drain(self) -> None: ...
+    def abort(self) -> None: ...
+
+
 class Crowd:
     """The clients of servers that share their limits."""
 
     def __init__(self) -> None:
-        self.connections = ByClient[Connection | Successor]()
+        self.connections = ByClient[Supervised | Successor]()
         self.new_clients = NewClients(min(ARRIVING, _open_files() // 8))
 
 
@@ -62,7 +74,7 @@ class Server:
         self._listeners: list[asyncio.Server] = []
         self._acceptors: list[Acceptor] = []
         self._most = min(self.limits.max_connections, _open_files() // 2)
-        self._connections: dict[Connection | Successor, None] = {}
+        self._connections: dict[Supervised | Successor, None] = {}
         crowd = crowd or Crowd()
         self._crowd, self._new_clients = crowd.connections, crowd.new_clients
         self._sweeper: asyncio.TimerHandle | None = None
@@ -88,6 +100,12 @@ class Server:
         def welcome(source: str | None) -> Connection:
             return Connection(self, nothing, lambda transport: greet(transport, source))
 
+        return await self.accept(host, port, welcome, tls, proxied=proxied)
+
+    async def accept(
+        self, host: str, port: int, welcome: Welcome, tls: Callable[[], ssl.SSLContext] | None, *, proxied: bool = False
+    ) -> int:
+        """Like `greet`, but `welcome` creates each connection's protocol, which must call `opened` and `lost`."""
         if tls is not None or proxied:
             acceptor = Acceptor(host, port, welcome, self._new_clients, tls=tls, proxied=proxied)
             self._acceptors.append(acceptor)
@@ -141,13 +159,13 @@ class Server:
     def soon(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(callback)
 
-    def opened(self, connection: Connection) -> None:
-        full = len(self._crowd) >= self._most and not self._make_room(connection.client)
+    def opened(self, connection: Supervised, client: str) -> None:
+        full = len(self._crowd) >= self._most and not self._make_room(client)
         if full and len(self._crowd) >= self._most + TURNED_AWAY:
             connection.abort()
             return
         self._connections[connection] = None
-        self._crowd.add(connection, connection.client)
+        self._crowd.add(connection, client)
         if self._sweeper is None:
             self._sweeper = asyncio.get_running_loop().call_later(self.limits.sweep_interval, self._sweep)
         if full:
@@ -178,7 +196,7 @@ class Server:
         self._crowd.add(by, self._crowd.remove(connection))
         by.ended(self.lost)
 
-    def lost(self, connection: Connection | Successor) -> None:
+    def lost(self, connection: Supervised | Successor) -> None:
         self._connections.pop(connection, None)
         self._crowd.remove(connection)
         if not self._connections:
@@ -208,7 +226,7 @@ class Server:
             connection.refuse_rest()
 
 
-def _unused(connections: Iterable[Connection | Successor]) -> Iterable[Connection | Successor]:
+def _unused(connections: Iterable[Supervised | Successor]) -> Iterable[Supervised | Successor]:
     return (each for each in connections if isinstance(each, HttpConnection) and each.makes_way)
 
 

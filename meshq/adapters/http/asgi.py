@@ -1,0 +1,243 @@
+"""Serves an ASGI application with uvicorn, inside a running event loop.
+
+uvicorn parses requests and runs the application. It has no timeout for reading a request or writing a response, and no
+limit on bodies or TLS handshakes, so its connections are accepted and supervised by the same `Server` as the sidecar's.
+`uvicorn.Server` is not used: it installs signal handlers and exits the process if the port is in use."""
+
+import asyncio
+import logging
+import ssl
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import h11
+from starlette.requests import ClientDisconnect
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from uvicorn import Config
+from uvicorn.protocols.http.h11_impl import STATUS_PHRASES, H11Protocol
+from uvicorn.server import ServerState
+
+from meshq.adapters.http.connection import LARGE, LINGER_SECONDS, LINGER_SILENCE, HttpConnection
+from meshq.adapters.http.request import CHUNKED, Limits, MalformedRequest, parse_head
+from meshq.adapters.http.response import refusal, render
+from meshq.adapters.http.server import Server
+from meshq.core.errors import Code, Problem
+from meshq.core.http import RAW_REQUEST, HttpRequest, HttpResponse
+from meshq.core.sizes import Held
+from meshq.tasks import settle
+
+__all__ = ["AsgiServer", "Limits"]
+
+logger = logging.getLogger(__name__)
+
+# The control API relays the responses of apps, which may use any three-digit status. uvicorn's table ends at 599.
+STATUS_PHRASES.update(dict.fromkeys(range(600, 1000), b""))
+
+
+class AsgiServer:
+    """An HTTP/1.1 server for ASGI applications.
+
+    The application is called once the whole request has arrived, and `scope[RAW_REQUEST]` holds it as sent. A request
+    that is malformed or exceeds `limits` gets a problem+json response. There are no lifespan events.
+    """
+
+    def __init__(self, limits: Limits | None = None) -> None:
+        self._server = Server(limits)
+        self._state = ServerState()
+
+    async def listen(self, host: str, port: int, app: ASGIApp, tls: ssl.SSLContext | None = None) -> int:
+        """Serve `app` on one more address, and return the port.
+
+        Args:
+            host: The address to bind.
+            port: 0 selects a free port.
+            app: The application.
+            tls: Enables HTTPS. A certificate loaded into the context later applies to new connections.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
+        config = Config(
+            app,
+            http=H11Protocol,  # the httptools protocol rejects unknown methods and has no limit on headers
+            ws="none",
+            lifespan="off",
+            interface="asgi3",
+            workers=1,
+            proxy_headers=False,
+            log_config=None,
+            log_level="error",  # its warnings are about malformed requests, so any client could flood the log
+            access_log=False,
+            timeout_keep_alive=int(self._server.limits.idle_timeout) + 1,  # the sweep enforces the exact limit
+        )
+        config.load()
+        return await self._server.accept(
+            host, port, lambda _: _Connection(self._server, config, self._state), None if tls is None else lambda: tls
+        )
+
+    async def close(self, timeout: float) -> None:
+        """Stop listening, wait up to `timeout` seconds for running requests, and cancel the rest. Idempotent."""
+        await self._server.close(timeout)
+        for task in self._state.tasks:
+            task.cancel()
+        await asyncio.gather(*self._state.tasks, return_exceptions=True)
+
+
+class _Parser(h11.Connection):
+    """Keeps two things that uvicorn discards: the request head as sent, and the reason for a parse error."""
+
+    head = b""
+    error = refusal(400, "the request is malformed")
+
+    def next_event(self) -> Any:
+        try:
+            event = super().next_event()
+        except h11.RemoteProtocolError as error:
+            self.error = refusal(error.error_status_hint, f"the request is malformed: {str(error)[:200]}")
+            raise
+        if isinstance(event, h11.Request):
+            line = b"%b %b HTTP/%b" % (event.method, event.target, event.http_version)
+            self.head = b"\r\n".join([line, *map(b": ".join, event.headers.raw_items()), b"\r\n"])
+        return event
+
+
+class _Connection(H11Protocol, HttpConnection):
+    """A uvicorn connection that enforces the server's `Limits`."""
+
+    conn: _Parser
+
+    def __init__(self, server: Server, config: Config, state: ServerState) -> None:
+        super().__init__(config, state, {})
+        self._owner = server
+        self._limits = server.limits
+        self.conn = _Parser(h11.SERVER, 2 * self._limits.max_header)  # the request line and the fields
+        self.app = self._run
+        self._progress: object = None
+        self._progress_at = server.now()
+        self._unsent: Held | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self._owner.opened(self, "")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._unset_keepalive_if_required()  # after a reset, uvicorn leaves this timer running
+        self._unsent = None
+        self._owner.lost(self)
+
+    def send_400_response(self, msg: str) -> None:
+        self._reject(self.conn.error)
+
+    def _reject(self, response: HttpResponse) -> None:
+        if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            self.transport.write(b"".join(render(response, b"", 1, close=True)))
+        self.transport.close()
+
+    async def _run(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            try:
+                request, _reservation = await self._read(receive)
+            except MalformedRequest as error:
+                await self._reject_and_linger(refusal(error.status, error.detail), receive, send)
+                return
+            messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
+
+            async def replay() -> Message:
+                return messages.pop() if messages else await receive()
+
+            await self.config.loaded_app({**scope, RAW_REQUEST: request}, replay, send)
+        except (ClientDisconnect, asyncio.CancelledError):
+            pass  # the connection is closed, and uvicorn would log either as a failure of the application
+        except Exception:
+            logger.exception("%s %s failed", scope["method"], scope["raw_path"].decode("latin-1"))
+
+    async def _read(self, receive: Receive) -> tuple[HttpRequest, Held | None]:
+        """Return the whole request, and the memory reservation of a large body."""
+        limits, loop = self._limits, self.loop
+        # h11 is more lenient than the mesh, and these requests may be forwarded into it.
+        head = parse_head(self.conn.head, limits)
+        body, reservation, more = bytearray(), None, head.length is not None
+        if not more:
+            await receive()
+        deadline = loop.time() + limits.body_grace
+        while more:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    message = await receive()
+            except TimeoutError:
+                raise MalformedRequest(408, f"the body arrived slower than {limits.body_rate} bytes/s") from None
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            body += message["body"]
+            more = message["more_body"]
+            if len(body) > limits.max_body:
+                raise MalformedRequest(413, f"the body is larger than {limits.max_body} bytes")
+            if reservation is None and len(body) >= LARGE:
+                reservation = await self._reserve(limits.max_body if head.length == CHUNKED else head.length or 0)
+                deadline = loop.time() + limits.body_grace
+            # A fast start earns a client at most one grace period of silence.
+            deadline = min(deadline + len(message["body"]) / limits.body_rate, loop.time() + limits.body_grace)
+        content = None if head.length is None else bytes(body)
+        return HttpRequest(head.method, head.target, head.headers, content), reservation
+
+    async def _reject_and_linger(self, response: HttpResponse, receive: Receive, send: Send) -> None:
+        """Send `response`, then discard the rest of the request before the connection closes.
+
+        Closing a socket with unread data resets it, and a client that is still sending would lose the response.
+        """
+        headers = [*response.headers, (b"Content-Length", b"%d" % len(response.body)), (b"Connection", b"close")]
+        await send({"type": "http.response.start", "status": response.status, "headers": headers})
+        await send({"type": "http.response.body", "body": response.body, "more_body": True})
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_SECONDS):
+                while self.cycle.more_body and not self.cycle.disconnected:
+                    await asyncio.wait_for(receive(), LINGER_SILENCE)
+        await send({"type": "http.response.body"})
+
+    async def _reserve(self, size: int) -> Held:
+        bodies = self._owner.bodies
+        while not bodies.has_room(size):
+            freed: asyncio.Future[None] = self.loop.create_future()
+            bodies.wait(size, partial(settle, freed, None))
+            await freed
+        return Held(bodies, size, "")
+
+    def sweep(self, now: float) -> None:
+        """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
+        unsent = self.transport.get_write_buffer_size()
+        is_in_head = self.makes_way and bool(self.conn.trailing_data[0])
+        progress = self.cycle, self.makes_way, is_in_head, unsent
+        if progress != self._progress:
+            self._progress, self._progress_at = progress, now
+        stalled, unread = now - self._progress_at, self._owner.unread
+        self._unsent = Held(unread, unsent, "") if unsent else None
+        if unsent:
+            if stalled >= self._limits.idle_timeout or (stalled and unread.held > unread.most):
+                self._unsent = None
+                self.abort()
+        elif is_in_head and stalled >= self._limits.header_timeout:
+            self._reject(refusal(408, f"the request head was incomplete after {self._limits.header_timeout:g} s"))
+        elif self.makes_way and stalled >= self._limits.idle_timeout:
+            self.transport.close()
+
+    @property
+    def makes_way(self) -> bool:
+        return self.cycle is None or self.cycle.response_complete
+
+    def unfinished(self, now: float) -> int:
+        return 0
+
+    def refuse_rest(self) -> None:
+        self.abort()
+
+    def refuse_entry(self, limit: int) -> None:
+        self._reject(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
+
+    def drain(self) -> None:
+        if not self.transport.is_closing():
+            self.shutdown()
+
+    def abort(self) -> None:
+        self.transport.abort()

@@ -1,0 +1,101 @@
+"""The FastAPI setup that meshq's own HTTP APIs share: every error is problem+json (RFC 9457).
+
+Endpoints and dependencies must be `async def`. FastAPI runs plain functions in threads, and meshq's objects are not
+thread-safe."""
+
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
+
+from fastapi import FastAPI, Request, Response
+from fastapi.exceptions import RequestValidationError
+from fastapi.routing import iter_route_contexts
+from starlette.exceptions import HTTPException
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshq import __version__
+from meshq.core.errors import Code, Problem, Refused
+from meshq.core.http import HttpResponse, method_not_allowed, no_such_path, problem
+
+MAX_REPORTED_ERRORS = 20
+
+
+def create_app(title: str, **options: Any) -> FastAPI:
+    """Create an application whose errors are problem+json, and whose GET routes also serve HEAD.
+
+    An endpoint reports an error by raising `Refused`. Invalid parameters and bodies get status 400.
+
+    Args:
+        title: The name of the API in its OpenAPI document.
+        **options: Further arguments of `FastAPI`. `/openapi.json` is served only if `openapi_url` is given.
+    """
+    defaults: dict[str, Any] = {
+        "version": __version__,
+        "openapi_url": None,
+        # These pages load their scripts from a CDN.
+        "docs_url": None,
+        "redoc_url": None,
+        "redirect_slashes": False,
+        "telemetry": {"tracing": False, "metrics": False, "logs": False, "auto_configure": False},
+    }
+    app = FastAPI(title=title, **defaults | options)
+    app.add_middleware(_HeadAsGet)
+    app.exception_handler(Refused)(_refused)
+    app.exception_handler(HTTPException)(_http_error)
+    app.exception_handler(RequestValidationError)(_validation_error)
+    app.exception_handler(Exception)(_internal_error)
+    return app
+
+
+def to_response(response: HttpResponse) -> Response:
+    """Convert a response. Its headers keep their order, case and duplicates, and only Content-Length is added."""
+    converted = Response(response.body, response.status)
+    converted.raw_headers = [*response.headers, *converted.raw_headers]
+    return converted
+
+
+class _HeadAsGet:
+    """Routes HEAD like GET (RFC 9110 section 9.3.2), which FastAPI does not. The server omits the body."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self._app({**scope, "method": "GET"} if scope.get("method") == "HEAD" else scope, receive, send)
+
+
+async def _refused(_: Request, error: Refused) -> Response:
+    return to_response(error.problem.as_response())
+
+
+async def _http_error(request: Request, error: HTTPException) -> Response:
+    routes = list(iter_route_contexts(request.app.routes))
+    if error.status_code == 404:
+        paths = dict.fromkeys(route.path_format for route in routes if getattr(route, "include_in_schema", False))
+        return to_response(no_such_path(f"no such path; this API has {', '.join(map(str, paths))}"))
+    if error.status_code == 405:
+        # Starlette reports only the methods of the first route with this path.
+        path = request.scope["path"]
+        methods = {method for route in routes if route.path_regex.match(path) for method in route.methods or ["GET"]}
+        allow = ", ".join(sorted(methods | {"HEAD"} if "GET" in methods else methods))
+        return to_response(method_not_allowed(allow.encode(), f"this path supports {allow}"))
+    return to_response(problem(error.status_code, HTTPStatus(error.status_code).phrase, error.detail))
+
+
+async def _validation_error(_: Request, error: RequestValidationError) -> Response:
+    return to_response(Problem(Code.BAD_REQUEST, describe_errors(error.errors())).as_response())
+
+
+def describe_errors(errors: Sequence[Any]) -> str:
+    """Format FastAPI's validation errors as one line, such as `limit: Input should be greater than 0`."""
+    described = []
+    for error in errors[:MAX_REPORTED_ERRORS]:
+        source, *location = error["loc"]
+        where = ".".join(str(part)[:40] for part in location) or source
+        described.append(f"{where}: {error['msg'].removeprefix('Value error, ')}")
+    return "; ".join(described).encode(errors="replace").decode()  # a JSON escape can produce a lone surrogate
+
+
+async def _internal_error(_: Request, __: Exception) -> Response:
+    """Starlette raises the exception again after this response, and the server logs it."""
+    return to_response(problem(500, "Internal error", "this is a bug in meshq; its log has the details", "internal"))
