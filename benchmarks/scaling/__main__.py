@@ -21,7 +21,7 @@ OTHERS = ("keda-depth", "aws", "hpa")
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="make bench-scaling", description=__doc__)
-    parser.add_argument("files", nargs="*", type=Path, help="your own traces, as `meshq scale record` writes them")
+    parser.add_argument("files", nargs="*", type=Path, help="your own traces, in the format of `meshq scale simulate`")
     parser.add_argument("--training", action="store_true", help="the training traces")
     parser.add_argument("--seed", type=int, default=0, help="of start-up times, failures and the phases of polls")
     parser.add_argument("--out", type=Path, help="a folder for the whole report, with pictures")

@@ -142,15 +142,11 @@ SignalsUrl = Annotated[
 def decisions(way: reach.Reach, service: str, major: str) -> list[dict[str, Any]]:
     """The scaling decisions for a service, or for one `major` version of it if that is not ""."""
     found: list[dict[str, Any]] = ask(way, request("GET", f"/v1/scale/{segment(service)}"), SCALE_SECONDS)
-    picked = [row for row in found if major in ("", major_of(row))]
+    picked = [row for row in found if major in ("", row["topic"].rpartition(".v")[2])]
     if not picked:
         topics = ", ".join(row["topic"] for row in found)
         raise reach.RequestFailed(f"{service} has no major {major[:40]!r}: it has {topics}", 404, {})
     return picked
-
-
-def major_of(row: dict[str, Any]) -> str:
-    return str(row["topic"]).rpartition(".v")[2]
 
 
 def signals_reached(signals: str | None, control: str | None) -> AbstractContextManager[reach.Reach]:

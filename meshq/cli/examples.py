@@ -28,7 +28,6 @@ EXAMPLES = {
     "scale status": ("scale status --watch",),
     "scale explain": ("scale explain orders@2",),
     "scale manifest": ("scale manifest orders@2 --for hpa --max 20 | kubectl apply -f -",),
-    "scale record": ("scale record orders@2 --for 1h --out monday.csv",),
     "scale simulate": ("scale simulate monday.csv",),
     "subscriptions": ("subscriptions orders", "subscriptions remove orders receipts --dry-run"),
     "retire": ("retire orders@1 --dry-run", "retire orders@1"),

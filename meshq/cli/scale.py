@@ -9,21 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from meshq.cli.asking import SCALE_SECONDS, ServiceAndMajor, SignalsUrl, ask, decisions, request, signals_reached
-from meshq.cli.given import duration_option
-from meshq.cli.show import AsFormat, ControlUrl, Format, Watch, polled, progress, show, write
+from meshq.cli.show import AsFormat, ControlUrl, Format, Watch, polled, show, write
 from meshq.cli.tables import Cell, Columns, Table, clean, duration, rate, shown, table
 from meshq.core.names import BadName, check_service, parse_major
 from meshq.core.scaling.values import DEFAULT_MAX
-from meshq.core.units import parse_duration_ms, show_duration_ms
 
 if TYPE_CHECKING:
     from meshq.scaling.simulate.traces import Trace
 
 EVERY_SECONDS = 2.0
-LONGEST_RECORDING_MS = 86_400_000
 
 app = typer.Typer(
-    help="How many replicas each version should have, and why. Also manifests for Kubernetes, traces and simulations.",
+    help="How many replicas each version should have, and why. Also manifests for Kubernetes, and simulations.",
     no_args_is_help=True,
 )
 
@@ -132,49 +129,8 @@ def _takes(seconds: float | None) -> str:
     return duration(seconds) if seconds is None or seconds >= 1 else f"{seconds * 1000:.3g}ms"
 
 
-def _check_duration(text: str) -> None:
-    if not 0 < parse_duration_ms(text) <= LONGEST_RECORDING_MS:
-        raise ValueError(f"{text} is not a time above 0 and up to {show_duration_ms(LONGEST_RECORDING_MS)}")
-
-
-def record(
-    service: ServiceAndMajor,
-    duration: Annotated[str, duration_option("--for", help="30s, 10m, 1d at most.", check=_check_duration)] = "10m",
-    out: Annotated[Path, typer.Option(metavar="FILE", help="The trace.")] = Path("trace.csv"),
-    signals: SignalsUrl = None,
-    control: ControlUrl = None,
-) -> None:
-    """Record the messages to a service, and how long each takes, as a trace for `meshq scale simulate`.
-
-    Ctrl-C ends the recording early and keeps what was recorded. A message that fails and is tried again is recorded
-    again. If several replicas of `meshq signals` run, --signals must name one of them, because each counts for itself.
-    """
-    from meshq.cli.scale_record import TraceRecorder, draft_of
-    from meshq.scaling.simulate import traces
-
-    with draft_of(out) as draft:
-        with signals_reached(signals, control) as way:
-            recorder = TraceRecorder(way, service)
-            typer.echo(f"recording {recorder.topic} for {duration} at most, until Ctrl-C: {out}", err=True)
-
-            seconds = parse_duration_ms(duration) / 1000
-            try:
-                with progress(f"recording {recorder.topic}", seconds) as done:
-                    recorder.go_on(seconds, done)
-            except KeyboardInterrupt:
-                typer.echo("ended early", err=True)
-        trace = recorder.trace()
-        traces.write(trace, draft)
-    typer.echo(
-        f"{out}: {len(trace.arrivals)} messages in {trace.lasts:g} s, of {trace.service:.4g} s of work each; "
-        f"`meshq scale simulate {out}` replays it"
-    )
-
-
 def simulate(
-    files: Annotated[
-        list[Path], typer.Argument(metavar="TRACE...", help="Traces, as `meshq scale record` writes them.")
-    ],
+    files: Annotated[list[Path], typer.Argument(metavar="TRACE...", help="Traffic traces, as CSV files.")],
     policy: Annotated[
         str | None,
         typer.Option(metavar="P", help="The scaling policy, such as wait=10s,max=60. Default: the one in each trace."),
@@ -183,6 +139,10 @@ def simulate(
     output: AsFormat = Format.TABLE,
 ) -> None:
     """Replay traces through meshq's scaling rule: how long messages would wait, and what the replicas would cost.
+
+    A trace has the heading `at,service` and one line per message, sorted by time: its arrival in seconds from the
+    start, and its processing time in seconds. Lines such as `# slots: 16` (concurrent messages per replica) may
+    precede the heading.
 
     A message is late if it waited longer than the target. A reversal is a change in the other direction within ten
     minutes. The same traces and seed give the same figures.
@@ -319,5 +279,5 @@ def manifest(
     typer.echo(text, nl=False)
 
 
-for command in (manifest, record, simulate, status, explain):
+for command in (manifest, simulate, status, explain):
     app.command()(command)

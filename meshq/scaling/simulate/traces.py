@@ -206,13 +206,3 @@ _FIELDS: dict[str, Callable[[str], Any]] = {
 KEYS = (*_FIELDS, *scaling_policy.KEYS, "outage", "note")
 """`outage` and `note` may occur several times. The keys of the scaling policy are written as in a route policy: `wait:
 10s`."""
-
-
-def write(trace: Trace, file: Path) -> None:
-    header = [("name", trace.name), *((key, f"{getattr(trace, key):g}") for key in _FIELDS if key != "name")]
-    header += [(key, str(value)) for key, value in scaling_policy.policy_as_json(trace.policy).items()]
-    header += [("outage", f"{s.begins:g}-{s.ends:g}{' missing' if missing else ''}") for s, missing in trace.outages]
-    with file.open("w", encoding="utf-8", newline="") as lines:
-        lines.writelines(f"# {key}: {text}\n" for key, text in header)
-        lines.write(f"{HEADING}\n")
-        lines.writelines(f"{at:.4f},{service:.5f}\n" for at, service in trace.arrivals)

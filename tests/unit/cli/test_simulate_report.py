@@ -11,8 +11,6 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
 from meshq.cli.scale import simulate
-from meshq.core.scaling.values import ScalingPolicy
-from meshq.scaling.simulate.traces import Trace, write
 
 APP = typer.Typer(pretty_exceptions_enable=False)
 APP.command("simulate")(simulate)
@@ -23,11 +21,12 @@ def _several() -> None:
     """So that the command keeps its name."""
 
 
-def small(name: str = "small", rate: int = 2) -> Trace:
+def write_trace(file: Path, rate: int = 2) -> str:
     """Five minutes, with three times as much in the third of them."""
     times = [at / rate / (3 if 120 <= at / rate < 180 else 1) for at in range(rate * 300)]
-    messages = tuple((at, 0.6) for at in sorted(times))
-    return Trace(name, messages, 320.0, slots=2, replicas=1, policy=ScalingPolicy(wait=5.0, max=10))
+    header = "# lasts: 320\n# slots: 2\n# replicas: 1\n# wait: 5s\n# max: 10\nat,service\n"
+    file.write_text(header + "".join(f"{at:.4f},0.6\n" for at in sorted(times)))
+    return str(file)
 
 
 def ran(*arguments: str) -> Any:
@@ -39,13 +38,11 @@ def ran(*arguments: str) -> Any:
 
 @pytest.fixture
 def file(tmp_path: Path) -> str:
-    write(small(), tmp_path / "small.csv")
-    return str(tmp_path / "small.csv")
+    return write_trace(tmp_path / "small.csv")
 
 
 def test_a_table_with_a_line_for_each_trace(file: str, tmp_path: Path) -> None:
-    write(small("more", 5), tmp_path / "more.csv")
-    result = ran(file, str(tmp_path / "more.csv"))
+    result = ran(file, write_trace(tmp_path / "more.csv", rate=5))
     assert result.exit_code == 0
     assert re.search(r"^TRACE +TARGET +LATE % ", result.stdout, re.MULTILINE)
     assert re.findall(r"^(\S+) +5s +\d", result.stdout, re.MULTILINE) == ["small", "more"]

@@ -5,13 +5,16 @@ from pathlib import Path
 import pytest
 
 from meshq.core.scaling.values import ScalingPolicy
-from meshq.scaling.simulate.traces import BadTrace, Outage, Span, Trace, parse, read, write
+from meshq.scaling.simulate.traces import BadTrace, Outage, Span, Trace, parse, read
 
 GOOD = """\
 # name: orders-monday
 # note: recorded on a quiet day
 # lasts: 600
 # slots: 4
+# replicas: 2
+# startup: 7
+# grace: 90
 # wait: 5s
 # max: 30
 # outage: 100-160 missing
@@ -25,8 +28,8 @@ at,service
 def test_a_file_says_what_it_says() -> None:
     found = parse(GOOD.splitlines(), "file", "file.csv")
     assert found == Trace(
-        "orders-monday", ((0.5, 0.25), (1.0, 2.0)), 600.0, slots=4, policy=ScalingPolicy(wait=5.0, max=30),
-        outages=(Outage(Span(100, 160), missing=True), Outage(Span(200, 260))),
+        "orders-monday", ((0.5, 0.25), (1.0, 2.0)), 600.0, slots=4, replicas=2, startup=7.0, grace=90.0,
+        policy=ScalingPolicy(wait=5.0, max=30), outages=(Outage(Span(100, 160), missing=True), Outage(Span(200, 260))),
     )  # fmt: skip
     assert found.work == 2.25
     assert found.service == 1.125
@@ -35,18 +38,6 @@ def test_a_file_says_what_it_says() -> None:
 def test_a_file_without_keys_is_named_as_the_file_and_lasts_a_minute_longer() -> None:
     found = parse(["at,service", "3,1"], "monday", "monday.csv")
     assert (found.name, found.lasts, found.policy) == ("monday", 63.0, ScalingPolicy())
-
-
-def test_what_is_written_is_read_as_the_same(tmp_path: Path) -> None:
-    whole = Trace(
-        "all", ((0.1234, 0.12345), (2.0, 3.0)), 500.0, slots=3, replicas=2, startup=7.0, grace=90.0,
-        policy=ScalingPolicy(wait=1.5, quantile=0.9, min=1, max=9, lead=20.0, idle=30.0),
-        outages=(Outage(Span(1, 2)), Outage(Span(3, 4), missing=True)),
-    )  # fmt: skip
-    for trace in (whole, Trace("none", (), 60.0)):
-        file = tmp_path / f"{trace.name}.csv"
-        write(trace, file)
-        assert read(file) == trace
 
 
 @pytest.mark.parametrize(
