@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from meshq.ports import Clock
-from meshq.scaling import http
+from meshq.scaling.models import explain, status
 from meshq.scaling.sampler import Sampler
 from meshq.tasks import Tasks
 
@@ -41,7 +41,7 @@ class OnDemand:
         found = sampler.all() if service is None else sampler.of_service(service)
         if not found and sampler.fault:
             raise OSError(sampler.fault)
-        return [http.status(each) if service is None else http.explain(each) for each in found]
+        return [(status if service is None else explain)(signal).model_dump() for signal in found]
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -5,7 +5,7 @@ from typing import Any
 
 from meshq.cli.scale import status_table, terms_table
 from meshq.cli.show import as_text
-from meshq.scaling import http
+from meshq.scaling import models
 from tests.support.fakes.signals import AWAY, never_counted, signal, stale
 
 
@@ -15,7 +15,15 @@ def lines(table: Any) -> list[str]:
 
 def test_the_status_is_a_line_a_topic() -> None:
     slow = signal("billing", 1, 4, replicas=4, terms={"serviceSeconds": 95.0})
-    assert lines(status_table([http.status(slow), http.status(signal()), http.status(never_counted("shop", 3))])) == [
+    assert lines(
+        status_table(
+            [
+                models.status(slow).model_dump(),
+                models.status(signal()).model_dump(),
+                models.status(never_counted("shop", 3)).model_dump(),
+            ]
+        )
+    ) == [
         "TOPIC       VERSION  REPLICAS  DESIRED  WAITING  IN FLIGHT  IN/S  TAKES  OLDEST  REASON",
         "billing.v1  1.1.0           4        4        7          3     -  1m35s       -  12.5 messages a second come",
         "orders.v2   2.1.0           2        3        7          3  12.5   50ms    1.5s  12.5 messages a second come",
@@ -24,7 +32,9 @@ def test_the_status_is_a_line_a_topic() -> None:
 
 
 def test_what_differs_or_is_stale_stands_out() -> None:
-    differs, same, old = status_table([http.status(each) for each in (signal(), signal(desired=2), stale())]).rows
+    differs, same, old = status_table(
+        [models.status(each).model_dump() for each in (signal(), signal(desired=2), stale())]
+    ).rows
     assert [row[3].style for row in (differs, same)] == ["yellow", ""]
     assert [row[-1].style for row in (same, old)] == ["", "red"]
 
@@ -32,7 +42,7 @@ def test_what_differs_or_is_stale_stands_out() -> None:
 def test_an_explanation_is_a_line_a_term() -> None:
     decided = signal(terms={"eachRate": 15999.7, "serviceSeconds": 0.00062, "drain": 2.0, "arrivalRate": None})
     held = replace(decided, decision=replace(decided.decision, held="damped"))
-    assert lines(terms_table([http.explain(held)])) == [
+    assert lines(terms_table([models.explain(held).model_dump()])) == [
         "WHAT                                VALUE  MEANING",
         "topic                           orders.v2  version 2.1.0",
         "desired                                 3  12.5 messages a second come",
@@ -52,7 +62,7 @@ def test_an_explanation_is_a_line_a_term() -> None:
 
 
 def test_all_versions_of_a_service_are_explained() -> None:
-    body = [http.explain(each) for each in (signal(major=1), stale())]
+    body = [models.explain(each).model_dump() for each in (signal(major=1), stale())]
     said = lines(terms_table(body))
     assert [line.split()[1] for line in said if line.startswith("topic ")] == ["orders.v1", "orders.v2"]
     assert [line.split()[1] for line in said if line.startswith("stale ")] == ["yes"]
@@ -61,5 +71,7 @@ def test_all_versions_of_a_service_are_explained() -> None:
 def test_a_reason_cannot_write_to_the_terminal() -> None:
     sly = replace(signal(), decision=replace(signal().decision, reason="\x1b[2J all is well"))
     assert (
-        "\x1b" not in as_text(status_table([http.status(sly)])).plain + as_text(terms_table([http.explain(sly)])).plain
+        "\x1b"
+        not in as_text(status_table([models.status(sly).model_dump()])).plain
+        + as_text(terms_table([models.explain(sly).model_dump()])).plain
     )

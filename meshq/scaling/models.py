@@ -1,0 +1,123 @@
+"""The JSON of `meshq scale status` and `meshq scale explain`, which `meshq signals` and the control API both serve."""
+
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic.alias_generators import to_camel
+
+from meshq.core.scaling.policy import policy_as_json
+from meshq.core.scaling.values import Decision, Sample
+from meshq.core.units import rounded
+from meshq.core.views import timestamp
+from meshq.scaling.figures import ARRIVAL_RATE, OLDEST_AGE, SERVICE_SECONDS, Signal
+
+
+class CamelCaseModel(BaseModel):
+    model_config = ConfigDict(
+        alias_generator=to_camel,
+        validate_by_name=True,
+        serialize_by_alias=True,
+        json_schema_serialization_defaults_required=True,
+    )
+
+
+class _Topic(CamelCaseModel):
+    service: str
+    version: str
+    topic: str
+
+
+class _Decision(CamelCaseModel):
+    replicas: int | None
+    desired: int | None = Field(description="While the statistics are stale, the replica count that is being kept.")
+    reason: str
+    ready: int | None = Field(description="Messages that are waiting in the queues.")
+    in_flight: int | None
+    arrival_rate: float | None = Field(description="Messages per second.")
+    service_seconds: float | None = Field(description="The mean service time.")
+    oldest_age_seconds: float | None
+    stale: bool
+
+
+class ScaleStatus(_Decision, _Topic):
+    """The latest decision for one major version. An unknown value is null, never 0."""
+
+
+class PastDecision(_Decision):
+    at: str
+
+
+class ScaleCounts(CamelCaseModel):
+    """Cumulative counters, which may reset."""
+
+    arrived: float | None = Field(description="Messages that have left the queues or are still in them.")
+    handled: float | None
+    busy_seconds: float | None
+    busy_squares: float | None
+    failed: float | None
+
+
+class ScaleExplanation(ScaleStatus):
+    """The latest decision for one major version, and its inputs."""
+
+    held: str = Field(description="The rule that limited the replica count, if any.")
+    oldest_age_is_bound: bool = Field(
+        description="The age is an upper bound, because expiring request-reply calls may have overtaken other messages."
+    )
+    policy: dict[str, str | int | float]
+    counts: ScaleCounts
+    terms: dict[str, int | float | None]
+    decided_at: str
+    counted_at: str | None = Field(description="The time of the broker's statistics.")
+    reported_at: str | None = Field(description="The time of the oldest instance report.")
+    past: list[PastDecision] = Field(description="Recent decisions in which `replicas` or `desired` changed.")
+
+
+def status(signal: Signal) -> ScaleStatus:
+    decision = _decision_fields(signal.sample, signal.decision)
+    return ScaleStatus(service=signal.service, version=signal.version, topic=signal.topic, **decision)
+
+
+def explain(signal: Signal) -> ScaleExplanation:
+    sample, decision = signal.sample, signal.decision
+    parts = (sample.done, sample.waiting, sample.in_flight)
+    return ScaleExplanation(
+        **dict(status(signal)),
+        held=decision.held,
+        oldest_age_is_bound=sample.age_is_bound,
+        policy=policy_as_json(signal.policy),
+        counts=ScaleCounts(
+            arrived=None if sample.counted_at is None or None in parts else sum(part or 0 for part in parts),
+            handled=sample.handled,
+            busy_seconds=sample.busy,
+            busy_squares=sample.busy_squares,
+            failed=sample.failed,
+        ),
+        terms={name: rounded(value, 6) for name, value in decision.terms.items()},
+        decided_at=timestamp(signal.at_ms),
+        counted_at=_timestamp(signal, sample.counted_at),
+        reported_at=_timestamp(signal, sample.reported_at),
+        past=[
+            PastDecision(at=timestamp(past.at_ms), **_decision_fields(past.sample, past.decision))
+            for past in signal.past
+        ],
+    )
+
+
+def _decision_fields(sample: Sample, decision: Decision) -> dict[str, Any]:
+    return {
+        "replicas": sample.replicas,
+        "desired": decision.desired,
+        "reason": decision.reason,
+        "ready": sample.waiting,
+        "in_flight": sample.in_flight,
+        "arrival_rate": rounded(decision.terms.get(ARRIVAL_RATE)),
+        "service_seconds": rounded(decision.terms.get(SERVICE_SECONDS), 6),
+        "oldest_age_seconds": rounded(decision.terms.get(OLDEST_AGE)),
+        "stale": decision.stale,
+    }
+
+
+def _timestamp(signal: Signal, at: float | None) -> str | None:
+    """Convert a time on the samples' clock to a timestamp in mesh time."""
+    return None if at is None else timestamp(signal.at_ms - round((signal.sample.at - at) * 1000))
