@@ -603,13 +603,6 @@ class HttpClient(Protocol):
     async def close(self) -> None: ...
 
 
-class CallbackClient(HttpClient, Protocol):
-    """Posts results to many receivers in place of one app."""
-
-    def has_room(self, callback: Request) -> bool:
-        """Whether the callback may be posted now. If not, it is delivered again later without using up an attempt."""
-
-
 class NameServer(Protocol):
     """Mesh DNS."""
 

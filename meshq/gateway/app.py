@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshq.adapters.http.client import Client
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import Crowd, Guest, Server
 from meshq.adapters.http.server import Limits as HttpLimits
@@ -23,9 +22,8 @@ from meshq.core.addresses import client_of
 from meshq.core.findings import is_late, some
 from meshq.core.scaling.deployment import ClusterFault
 from meshq.core.sizes import Memory, Unread
-from meshq.gateway import callbacks, config
+from meshq.gateway import config
 from meshq.gateway.access import AccessGuards
-from meshq.gateway.callbacks import Callbacks, Url
 from meshq.gateway.config import Sources
 from meshq.gateway.edge import Edge
 from meshq.gateway.forwarding import Peer, within
@@ -42,7 +40,6 @@ from meshq.tasks import Tasks
 from meshq_sidecar.api.listening import PortTaken, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import Admin
 from meshq_sidecar.app import ADMIN_LIMITS, Sidecar
-from meshq_sidecar.inbound.received import COPIES_OF_RESULT
 from meshq_sidecar.outbound.entry import Outbound
 
 if TYPE_CHECKING:
@@ -57,6 +54,8 @@ LAST_ANSWERS = 30.0
 
 UNUSED = 2.0
 """Seconds that idle connections stay open when a port closes."""
+RESULT_CONCURRENCY = 512
+"""Replaces MESHQ_APP_CONCURRENCY, from which the sidecar derives its prefetch for the results of `mode: async`."""
 MOST_SAID = 1000
 """The longest fault text reported to the mesh, in characters."""
 
@@ -276,11 +275,6 @@ def _is_pair(cert: Path, key: Path) -> bool:
     return True
 
 
-def _connect(url: Url) -> Client:
-    tls = ssl.create_default_context() if url.secure else None
-    return Client(url.host.strip("[]"), url.port, max_response=64 * 1024, tls=tls)
-
-
 SIDECAR_ONLY = (
     "api_token", "app_concurrency", "app_health", "app_host", "app_port", "app_timeout", "app_token", "dns_capture",
     "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "port", "publish", "serves", "subscribe",
@@ -324,11 +318,9 @@ class Gateway:
             app_port=None,
             subscribe=(),
             port=sources.config.listeners[0].port,
-            app_concurrency=callbacks.AT_ONCE,
-            app_timeout=callbacks.TIMEOUT,
+            app_concurrency=RESULT_CONCURRENCY,
         )
         self._memory = settings.max_memory // 2
-        room = settings.max_memory // 4 // COPIES_OF_RESULT  # as many bytes of results as a sidecar fetches
         limits = HttpLimits(
             max_body=settings.max_body,
             max_header=settings.max_header,
@@ -338,16 +330,7 @@ class Gateway:
         self._listeners = Listeners(
             addresses, sources, limits, settings.max_memory, lambda port, peer: self._edge.handler(port, peer)
         )
-        self.sidecar = Sidecar(
-            settings,
-            broker,
-            registry,
-            store,
-            clock,
-            listening=self._listeners,
-            spans=spans,
-            callbacks=Callbacks(lambda: self._edge.rules.receivers, _connect, clock, room),
-        )
+        self.sidecar = Sidecar(settings, broker, registry, store, clock, listening=self._listeners, spans=spans)
         self._later = Later(self.sidecar.requests.outcome, broker.secret)
         self._edge = Edge(prepare(sources, self._guards), self.sidecar.caller, self._later, self._memory)
         self._allow(sources)

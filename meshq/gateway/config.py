@@ -19,7 +19,6 @@ from meshq.core.call import MAX_TIMEOUT_MS
 from meshq.core.http import carry, controls, is_path
 from meshq.core.selectors import Address, parse_address
 from meshq.core.units import parse_duration_ms, parse_size
-from meshq.gateway.callbacks import Url, read_allowed
 from meshq.gateway.matching import Conditions, normal_path
 from meshq.settings import BadSettings, yaml_file
 from meshq.settings.yaml_file import Document, StrictModel
@@ -410,13 +409,6 @@ class Listener(StrictModel):
         return self.tls is not None if self.http2 is None else self.http2
 
 
-class CallbackUrl(StrictModel):
-    """One entry of `callbacks`."""
-
-    url: Annotated[Url, _parsed(read_allowed)]
-    secret: File | None = None
-
-
 class WaitingLimits(StrictModel):
     waiting: Annotated[int, Field(ge=2, le=1_000_000)] = 10_000
 
@@ -435,7 +427,6 @@ class GatewayFile(StrictModel):
     routes: Annotated[tuple[HttpRoute, ...], Field(min_length=1)] = ()
     trusted_proxies: tuple[Network, ...] = ()
     limits: WaitingLimits = WaitingLimits()
-    callbacks: tuple[Annotated[CallbackUrl, _given_as("url")], ...] = ()
     status_path: Annotated[PathText, Field(pattern=r"/$")] = STATUS_PATH
 
     @property
@@ -466,7 +457,6 @@ class Sources:
     def files(self) -> list[Path]:
         """All files that were read."""
         named = [file for each in self.config.listeners if each.tls is not None for file in each.tls.files]
-        named += [each.secret for each in self.config.callbacks if each.secret is not None]
         named += [file for access in self.config.access for file in access.files]
         return [self.file, *map(self.beside, dict.fromkeys(named))]
 

@@ -25,7 +25,6 @@ from meshq.core.http import (
 )
 from meshq.core.names import bare_host
 from meshq.core.sizes import Memory
-from meshq.gateway.callbacks import NAMED_IN, find
 from meshq.gateway.cors import without_cors
 from meshq.gateway.forwarding import Peer, introduce
 from meshq.gateway.later import Later
@@ -164,8 +163,7 @@ class Edge:
         clock, timeout_ms = self._caller.sender.clock, rule.timeout_ms
         if rule.durable:
             deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
-            callback = self._callback(carried.headers)
-            call = call._replace(durable=Durable(callback=callback), deadline_ms=deadline_ms)
+            call = call._replace(durable=Durable(), deadline_ms=deadline_ms)
         elif timeout_ms is not None:
             call = call._replace(timeout_ms=timeout_ms)
         for mirror in rule.mirrors:
@@ -175,15 +173,6 @@ class Edge:
         forwarded = _Forwarded(self, exchange, rule, backend, held, owner, needed)
         exchange.forget_request()
         exchange.on_hangup(self._caller.call(call, forwarded.answer))
-
-    def _callback(self, headers: Headers) -> bytes:
-        """The target for Callbacks; b"" if the client names no URL. Raises Refused."""
-        url = header(headers, NAMED_IN)
-        if url is None:
-            return b""
-        if find(self.rules.receivers, url) is None:
-            raise refuse(Code.DENIED, "X-Callback-Url: `callbacks` of this gateway has no such URL")
-        return b"/" + url
 
     def _hold(self, size: int, client: str, service: str) -> "_HeldPlace":
         """Reserves room for a waiting request. `service` is "" for a request to an answer URL. Raises Refused."""

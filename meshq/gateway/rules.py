@@ -9,7 +9,6 @@ from urllib.parse import quote
 from meshq.core.http import Headers
 from meshq.core.selectors import Address
 from meshq.gateway.access import AccessGuard, AccessGuards
-from meshq.gateway.callbacks import AllowedCallback, read_secret
 from meshq.gateway.config import (
     AccessRules,
     AnswerMode,
@@ -149,8 +148,6 @@ class Rules:
     """The guards of `mode: async` rules that have an address rate, by AccessGuard.mark."""
     guards: tuple[AccessGuard, ...] = ()
     """The guards of `mode: async` rules, one for each way of authenticating clients."""
-    receivers: tuple[AllowedCallback, ...] = ()
-    """The URLs to which async answers may be posted."""
     services: frozenset[str] = frozenset()
     """The services that routes name."""
     lenient_table: RouteTable[PreparedRule] | None = None
@@ -199,14 +196,6 @@ def prepare(sources: Sources, guards: AccessGuards) -> Rules:
                 hosts = ports[listener.port][listener.hostname]
                 for hostname in route.hostnames or ("",):
                     hosts.setdefault(hostname, []).extend(rules)
-    receivers = []
-    for number, callback in enumerate(config.callbacks):
-        try:
-            key = b"" if callback.secret is None else read_secret(sources.beside(callback.secret))
-        except (OSError, ValueError) as error:
-            faults.append(SettingFault(f"callbacks[{number}].secret", str(error)))
-        else:
-            receivers.append(AllowedCallback(callback.url, key))
     if faults:
         raise BadSettings(faults)
     status_path = config.status_path.encode()
@@ -214,9 +203,7 @@ def prepare(sources: Sources, guards: AccessGuards) -> Rules:
     backends = (each for route in config.routes for rule in route.rules for each in rule.backend_refs or ())
     services = frozenset(each.name.service for each in backends if each.name is not None)
     lenient = _lenient_table(ports) if any(each != restrictions[0] for each in restrictions) else None
-    return Rules(
-        RouteTable(ports), trusts, status_path, limits, tuple(asking.values()), tuple(receivers), services, lenient
-    )
+    return Rules(RouteTable(ports), trusts, status_path, limits, tuple(asking.values()), services, lenient)
 
 
 def _lenient_table(ports: _RulesByPort) -> RouteTable[PreparedRule]:

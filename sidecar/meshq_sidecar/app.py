@@ -30,7 +30,7 @@ from meshq.messaging.events import Publishing
 from meshq.messaging.handover import Handover
 from meshq.messaging.sender import Backlog, Sender
 from meshq.messaging.waking import Waking
-from meshq.ports import Broker, BrokerState, CallbackClient, Clock, Registry, Spans, Store
+from meshq.ports import Broker, BrokerState, Clock, Registry, Spans, Store
 from meshq.settings import Settings
 from meshq.tasks import Tasks, in_time
 from meshq_sidecar.api import access_log
@@ -78,8 +78,8 @@ TOO_MANY_REQUESTS = 429
 
 class Sidecar:
     """One sidecar. Use `start`, then `drain` and `stop`. `settings.instance` must be set. `listening` None: it opens
-    its own ports. `chance` returns numbers from 0 to 1, which spread retries. `callbacks` gets the results of durable
-    calls if there is no app. Raises meshq.adapters.lock.Unusable."""
+    its own ports. `chance` returns numbers from 0 to 1, which spread retries. Raises
+    meshq.adapters.lock.Unusable."""
 
     def __init__(
         self,
@@ -92,10 +92,8 @@ class Sidecar:
         listening: SidecarPorts | None = None,
         chance: Callable[[], float] = random.random,
         spans: Spans | None = None,
-        callbacks: CallbackClient | None = None,
     ) -> None:
         self.settings = settings
-        self._callbacks = callbacks
         self._spans = spans
         self._broker = broker
         self._registry = registry
@@ -174,7 +172,7 @@ class Sidecar:
             self._tasks,
             accepted=self.requests.accepted,
             wake=wake,
-            has_app=settings.app_port is not None or self._callbacks is not None,
+            has_app=settings.app_port is not None,
             workers=settings.call,
             max_answer=settings.max_body,
             durable=settings.durable,
@@ -191,7 +189,7 @@ class Sidecar:
         )
         self._unread = Unread(settings.max_memory // 4)
         self._client = client
-        self._app = Links(client or self._callbacks, settings.max_body, self._on_links, self._unread)
+        self._app = Links(client, settings.max_body, self._on_links, self._unread)
         self._local = LocalApp(
             self._app, self._clock, self.metrics, most, settings.app_timeout, settings.app_token, settings.app_host
         )
@@ -225,8 +223,6 @@ class Sidecar:
         self.work = DurableMessages(
             common, self.calls, self._store, self._results.take, pace, prefetch_of(most, None), self._chance
         )
-        if self._callbacks is not None:
-            self.work.has_room = self._callbacks.has_room
         self._queues = OwnQueues(
             broker,
             self.work.queues,
@@ -368,8 +364,6 @@ class Sidecar:
         self._tasks.start(self._leftovers.watch(), "look for subscriptions that nobody has")
         if settings.app_port is None:
             self._tasks.start(self._serve_links(), "serve the app's links")
-            if self._callbacks is not None:
-                self.work.queues.resume()
         else:
             await self._membership.look()
             self._tasks.start(self.health.run(), "probe the app")

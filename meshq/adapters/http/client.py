@@ -11,7 +11,6 @@ of a request, and further writes to an app that is awake are much cheaper. Answe
 runs for many messages in a row stays in the processor's caches, which a read from a socket in between would spoil."""
 
 import asyncio
-import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
@@ -63,11 +62,10 @@ Done = Callable[[HttpResponse | Failed], None]
 
 
 class HttpAddress:
-    """A server's address. LOCALHOST stands for both loopback addresses. `tls` verifies a server that speaks HTTPS."""
+    """A server's address. LOCALHOST stands for both loopback addresses."""
 
-    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, host: str, port: int) -> None:
         self.port = port
-        self._tls = tls
         self._hosts = list(_LOOPBACK) if host == LOCALHOST else [host]
         """The host that accepted last comes first."""
 
@@ -76,7 +74,7 @@ class HttpAddress:
         loop, refused = asyncio.get_running_loop(), None
         for host in self._hosts:
             try:
-                made = await loop.create_connection(make, host, self.port, ssl=self._tls)
+                made = await loop.create_connection(make, host, self.port)
             except OSError as error:
                 refused = refused or error
             else:
@@ -277,8 +275,7 @@ class Client:
     `max_connections`: most connections open at once; a request that needs one more is REFUSED.
     `idle_timeout`: seconds for which an unused connection is kept. Keep it below the idle timeouts of apps (Node 5 s,
     gunicorn 2 s).
-    `beside`: another client of the same app, whose idle connections are closed if this client's must wait.
-    `tls`: see HttpAddress."""
+    `beside`: another client of the same app, whose idle connections are closed if this client's must wait."""
 
     def __init__(
         self,
@@ -290,9 +287,8 @@ class Client:
         max_connections: int = 512,
         idle_timeout: float = 1.0,
         beside: "Client | None" = None,
-        tls: ssl.SSLContext | None = None,
     ) -> None:
-        self._place = HttpAddress(host, port, tls)
+        self._place = HttpAddress(host, port)
         self._max_response = max_response
         self._max_header = max_header
         self._max_connections = max_connections

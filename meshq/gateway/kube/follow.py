@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
 from meshq.core.scaling.deployment import ClusterFault
-from meshq.gateway.config import CallbackUrl, Certificate, GatewayFile, Sources
+from meshq.gateway.config import Certificate, GatewayFile, Sources
 from meshq.gateway.kube.objects import Kind, Name, Object, Objects, Warned, name_of
 from meshq.gateway.kube.services import DIGEST
 from meshq.gateway.kube.translate import Translated, translate
@@ -133,7 +133,6 @@ class Follower:
 
     def use_file(self, file: Sources) -> None:
         self._file = file
-        self._used = None  # the configuration may be the same, and a secret that it names new
         self._changed.set()
 
     # --- reading -----------------------------------------------------------------------------------------------------------
@@ -221,11 +220,11 @@ class Follower:
                 made = await asyncio.shield(work)
             finally:
                 await asyncio.wait({work})  # a thread cannot be cancelled, and this one writes into the folder
-            found = {"listeners": tuple(made.listeners), "routes": tuple(made.routes), "callbacks": _callbacks(file)}
+            found = {"listeners": tuple(made.listeners), "routes": tuple(made.routes)}
             config = file.config.model_copy(update=found)
             if (config, made.reserved_hosts) != self._used:
                 await self._use(Sources(Path(folder, "gateway.yaml"), config, made.reserved_hosts))
-                self._used = (config, made.reserved_hosts) if file is self._file else None
+                self._used = (config, made.reserved_hosts)
         self._in_use = objects
         return made
 
@@ -280,14 +279,6 @@ class Follower:
     async def _warn(self, what: tuple[str, str], warned: Warned) -> None:
         await self._cluster.warn(*warned)
         self._warned.add(what)
-
-
-def _callbacks(file: Sources) -> tuple[CallbackUrl, ...]:
-    """The file's callbacks with absolute paths, because relative paths would lead into the folder of certificates."""
-    return tuple(
-        each.model_copy(update={"secret": each.secret and file.beside(each.secret).absolute()})
-        for each in file.config.callbacks
-    )
 
 
 def _keep(folder: Path, fits: Fits, secret: Object) -> Certificate | None:

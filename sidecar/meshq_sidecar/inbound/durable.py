@@ -83,8 +83,6 @@ class DurableMessages(Handling[DurableJob, Decision]):
         self._take_result = take_result
         self._pace = pace
         self._chance = chance
-        self.has_room: Callable[[Request], bool] = lambda callback: True
-        """ports.CallbackClient.has_room, if there is such a client."""
         self._unasked: list[DurableJob] = []
         """Durable calls of this turn of the event loop that may have been cancelled."""
         self._waiting: deque[DurableJob] = deque()
@@ -285,7 +283,7 @@ class DurableMessages(Handling[DurableJob, Decision]):
         if job.consumer.stopping:
             return
         delivery = job.delivery
-        if not (self.queues.app_takes and self.has_room(job.request)) and delivery.live:  # only for callbacks
+        if not self.queues.app_takes and delivery.live:  # only for callbacks
             self._try_later(job)
         elif job.lanes is not None and delivery.redelivered and job.taken_over is not delivery and delivery.live:
             job.taken_over = delivery

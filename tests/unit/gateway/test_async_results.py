@@ -2,25 +2,15 @@
 
 import asyncio
 import json
-import ssl
-from base64 import b64encode
-from contextlib import AsyncExitStack
-from datetime import UTC, datetime, timedelta
-from hmac import digest
 from pathlib import Path
 from typing import cast
 
 import pytest
-import trustme
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.server import Server
 from meshq.core.errors import Code
-from meshq.core.http import Failed, HttpRequest, HttpResponse, header
-from meshq.core.message import Fault, Request
+from meshq.core.http import HttpResponse
+from meshq.core.message import Fault
 from meshq.core.results import as_result
-from meshq.gateway import callbacks
-from meshq.gateway.app import _connect
 from meshq.gateway.later import Later, Outcome
 from meshq.gateway.matching import RouteTable
 from meshq.gateway.rules import Rules
@@ -28,8 +18,7 @@ from meshq.ports import Exchange
 from tests.support.fakes.doubles import until
 from tests.support.fakes.exchange import OneExchange, field
 from tests.support.gateway import RunningGateway, becomes, run
-from tests.support.http_tools import Handler, serving
-from tests.support.servers.processes import LOOPBACK
+from tests.support.http_tools import Handler
 
 ROUTES = """
 listeners: [{port: PORT}]
@@ -205,149 +194,5 @@ def test_a_browser_gets_a_page_until_the_answer_is_there_and_then_the_answer_wit
             assert page.body == b"<p>done"
             assert page.get(b"set-cookie") is None
             assert (page.get(b"content-security-policy") or b"").startswith(b"sandbox")
-
-    run(scene())
-
-
-CALLBACKS = """
-listeners: [{port: PORT}]
-callbacks: [{url: "http://127.0.0.1:THEIRS/answers", secret: secret}]
-routes: [{rules: [{mode: async, timeouts: {request: 10m}, backendRefs: [orders]}]}]
-"""
-
-
-def test_an_answer_is_posted_to_the_url_that_its_client_names_until_it_is_taken(tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text("whsec_" + b64encode(bytes(32)).decode())
-
-    async def scene() -> None:
-        theirs = Handler()
-        async with serving(theirs) as (_, port):
-            text = CALLBACKS.replace("THEIRS", str(port))
-            async with RunningGateway(tmp_path, text, retry="3:0s") as world:
-                await world.service("orders")
-                for elsewhere in (
-                    "http://127.0.0.1:1/answers",
-                    f"http://127.0.0.1:{port}/answers/../other",
-                    f"http://127.0.0.1:{port}/answers2",
-                    f"http://127.0.0.1:{port}@10.0.0.1/answers",
-                ):
-                    refused = await world.ask(f"POST /\nX-Callback-Url: {elsewhere}", b"work")
-                    assert (refused.status, refused.get(b"meshq-error")) == (403, b"denied"), elsewhere
-                receipt = await world.ask(f"POST /\nX-Callback-Url: http://127.0.0.1:{port}/answers/7?a=b", b"work")
-                assert receipt.status == 202
-                await theirs.asked(1)
-                theirs.exchanges[0].respond(HttpResponse(503, [(b"Retry-After", b"0")]))
-                await theirs.asked(2)
-                theirs.answer(1)
-                first, second = (each.request for each in theirs.exchanges)
-                assert (second.method, second.target, second.body) == (b"POST", b"/answers/7?a=b", b"work")
-                assert header(second.headers, b"host") == f"127.0.0.1:{port}".encode()
-                assert header(second.headers, b"meshq-request-id") == receipt.get(b"meshq-message-id")
-                assert header(second.headers, b"meshq-request-status") == b"done"
-                assert not [name for name, _ in second.headers if name.lower() in (b"meshq-caller", b"meshq-topic")]
-                ident, at, signature = (
-                    header(second.headers, name) or b""
-                    for name in (b"webhook-id", b"webhook-timestamp", b"webhook-signature")
-                )
-                assert header(first.headers, b"webhook-id") == ident
-                assert signature == b"v1," + b64encode(digest(bytes(32), b"%b.%b.work" % (ident, at), "sha256"))
-
-    run(scene())
-
-
-def test_a_receiver_that_never_answers_holds_up_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(callbacks, "AT_ONCE", 4)
-    monkeypatch.setattr(callbacks, "TIMEOUT", 600.0)
-
-    async def scene() -> None:
-        silent, other = Handler(), Handler()
-        async with serving(silent) as (_, there), serving(other) as (_, here):
-            urls = [f"http://127.0.0.1:{port}" for port in (there, here)]
-            routes = "routes: [{rules: [{mode: async, backendRefs: [orders]}]}]"
-            text = f"listeners: [{{port: PORT}}]\ncallbacks: {json.dumps(urls)}\n{routes}"
-            async with RunningGateway(tmp_path, text) as world:
-                await world.service("orders")
-                for url in [urls[0]] * 6:
-                    assert (await world.ask(f"POST /\nX-Callback-Url: {url}", b"work")).status == 202
-                await silent.asked(2)
-                assert (await world.ask(f"POST /\nX-Callback-Url: {urls[1]}", b"work")).status == 202
-                await other.asked(1)
-                other.answer(0)
-                assert len(silent.exchanges) == 2
-
-    run(scene())
-
-
-def test_a_receiver_has_all_of_the_room_while_it_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(callbacks, "AT_ONCE", 4)
-    ended: list[HttpResponse | Failed] = []
-
-    async def scene() -> None:
-        receiver = Handler()
-        async with serving(receiver) as (_, port):
-            url = f"http://127.0.0.1:{port}/".encode()
-            allowed = callbacks.AllowedCallback(callbacks.read_allowed(url.decode()))
-            client = callbacks.Callbacks(lambda: [allowed], _connect, SystemClock(), 400)
-
-            def post(timeout: float = 600.0) -> None:
-                client.request(HttpRequest(b"POST", b"/" + url, [], b""), timeout, ended.append)
-
-            def fill() -> int:
-                """The number that had room."""
-                posted = 0
-                while client.has_room(Request("m1", "POST", b"/" + url, [], b"", "")):
-                    post()
-                    posted += 1
-                return posted
-
-            post()
-            await receiver.asked(1)
-            receiver.answer(0)
-            await until(lambda: len(ended) == 1)
-            assert fill() == 4
-            await receiver.asked(5)
-            for number in range(1, 5):
-                receiver.answer(number)
-            await until(lambda: len(ended) == 5)
-            post(0.01)
-            await until(lambda: len(ended) == 6)
-            assert fill() == 2
-            await client.close()
-
-    run(scene())
-
-
-def test_no_answer_is_posted_to_a_receiver_with_a_bad_certificate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    authority, yesterday = trustme.CA(), datetime.now(UTC) - timedelta(days=1)
-    authority.cert_pem.write_to_path(tmp_path / "authority.pem")
-    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "authority.pem"))
-    shown = (
-        authority.issue_cert(LOOPBACK, not_after=yesterday),
-        authority.issue_cert("partner.example"),
-        trustme.CA().issue_cert(LOOPBACK),
-        authority.issue_cert(LOOPBACK),
-    )
-
-    async def scene() -> None:
-        async with AsyncExitStack() as stack:
-            theirs, urls = Handler(), []
-            for each in shown:
-                server, context = Server(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-                each.configure_cert(context)
-                stack.push_async_callback(server.close, 0)
-                urls.append(f"https://{LOOPBACK}:{await server.listen(LOOPBACK, 0, theirs, context)}")
-            routes = "routes: [{rules: [{mode: async, backendRefs: [orders]}]}]"
-            text = f"listeners: [{{port: PORT}}]\ncallbacks: {json.dumps(urls)}\n{routes}"
-            world = await stack.enter_async_context(RunningGateway(tmp_path, text, retry="2:0s"))
-            await world.service("orders")
-            for url in urls:
-                assert (await world.ask(f"POST /\nX-Callback-Url: {url}", url.encode())).status == 202
-            await theirs.asked(1)
-            theirs.answer(0)
-            *refused, good = urls
-            await until(lambda: all(f"{url} did not take" in caplog.text for url in refused))
-            assert [each.request.body for each in theirs.exchanges] == [good.encode()]
 
     run(scene())

@@ -891,24 +891,23 @@ def test_a_listener_whose_port_cannot_be_opened_is_never_called_programmed() -> 
     asyncio.run(scene())
 
 
-def test_the_secret_of_a_callback_is_beside_the_file_and_may_be_renewed(tmp_path: Path) -> None:
-    text = "{kubernetes: {service: infra/gateway}, callbacks: [{url: 'https://hooks.example', secret: hooks.secret}]}"
-    secret, used = tmp_path / "hooks.secret", asyncio.Queue[str]()
+def test_changed_file_is_applied_without_a_change_of_objects(tmp_path: Path) -> None:
+    limits = asyncio.Queue[int]()
+
+    def sources(waiting: int) -> Sources:
+        text = f"{{kubernetes: {{service: infra/gateway}}, limits: {{waiting: {waiting}}}}}"
+        return Sources(tmp_path / "gateway.yaml", config.parse(text))
 
     async def use(sources: Sources) -> None:
-        used.put_nowait(sources.files[-1].read_text())
+        limits.put_nowait(sources.config.limits.waiting)
 
     async def scene() -> None:
-        file = Sources(tmp_path / "gateway.yaml", config.parse(text))
-        follower = Follower(Quiet(), SystemClock(), file, use, lambda cert, key: True)
-        secret.write_text("old")
+        follower = Follower(Quiet(), SystemClock(), sources(10), use, lambda cert, key: True)
         await follower.read()
-        assert used.get_nowait() == "old"
         follower.start(lambda: ReplicaState(frozenset(), {}, writes=False))
-        secret.write_text("new")
-        follower.use_file(Sources(file.file, config.parse(text)))
+        follower.use_file(sources(20))
         try:
-            assert await within(used.get()) == "new"
+            assert [await within(limits.get()) for _ in range(2)] == [10, 20]
         finally:
             await follower.close()
 

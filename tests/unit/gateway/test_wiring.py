@@ -1,7 +1,6 @@
 """Gateways in the harness: their parts get the store, the settings and the periodic work that they need."""
 
 import asyncio
-from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,9 +12,8 @@ import pytest
 from meshq.gateway import config
 from meshq.gateway.access import AccessGuards
 from meshq.gateway.app import Gateway
-from meshq.gateway.callbacks import Callbacks
 from meshq.settings import load, with_instance
-from tests.support.harness import App, Harness
+from tests.support.harness import Harness
 from tests.support.harness.http import fetch
 
 OPEN = "routes: [{rules: [{backendRefs: [orders]}]}]"
@@ -75,24 +73,3 @@ async def test_issuer_keys_that_are_due_are_renewed(
     async with gateway(harness, tmp_path):
         await asyncio.sleep(1)
     keys.renew.assert_called_once()
-
-
-async def test_callback_waits_without_using_attempts_while_its_receiver_has_no_room(
-    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Callbacks, "has_room", has_room := Mock(return_value=False))
-    (await harness.start("orders")).app.respond_with(200, b"done")
-    receiver = App(harness.network, timeout=60)
-    await receiver.start()
-    url = f"http://127.0.0.1:{receiver.port}/results"
-    (tmp_path / "secret").write_text("whsec_" + b64encode(bytes(32)).decode())
-    text = f'callbacks: [{{url: "{url}", secret: secret}}]\n'
-    text += "routes: [{rules: [{mode: async, backendRefs: [orders]}]}]"
-
-    async with gateway(harness, tmp_path, text, MESHQ_RETRY="2:1s") as port:
-        assert (await fetch(port, "POST /", headers={"X-Callback-Url": url})).status == 202
-        await asyncio.sleep(10)
-        assert receiver.probes == []  # App counts a request from meshq without a message id as a probe
-        has_room.return_value = True
-        await asyncio.sleep(6)
-        assert [request.body for request in receiver.probes] == [b"done"]
