@@ -2,15 +2,15 @@
 queue, and how its messages are shared between the old consumers and the sidecars."""
 
 import json
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from meshq.core.definitions import as_object
 from meshq.core.findings import Finding, Health, good
+from meshq.core.names import parse_topic
 from meshq.core.subscription_parsing import name_of
 from meshq.core.subscriptions import Existing, Mode
-from meshq.core.topology import CONSUMER, parse_subscription_queue, subscription_of
+from meshq.core.topology import CONSUMER, parse_subscription_queue, read_name, subscription_of
 
 Queue = Mapping[str, Any]
 """The response of `GET /api/queues/<vhost>/<name>`."""
@@ -111,9 +111,7 @@ def shares(
     }
     # A version queue gets messages that were forwarded, not failed.
     retries = [each for each in own if (parsed := parse_subscription_queue(each)) and parsed.major is None]
-    dead = [
-        each for each in there if any(re.fullmatch(rf"meshq\.{service}\.v\d+\.dead", each) for service in own.values())
-    ]
+    dead = [each for each in there if _dead_letter_service(each) in own.values()]
     moved = sum(there[each] for each in (*retries, *dead))
     versions = [version for service in services.values() for version in service["versions"]]
     reported = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
@@ -130,6 +128,12 @@ def shares(
             ("sidecars", True, by_sidecars, max(moved, reported)),
         )
     ]
+
+
+def _dead_letter_service(queue: str) -> str | None:
+    """The service that owns a dead-letter queue; None for any other queue."""
+    name = read_name(queue)
+    return parse_topic(name.topic)[0] if name is not None and name.kind == "dead" and name.topic else None
 
 
 def _channel(of: Mapping[str, Any]) -> str:

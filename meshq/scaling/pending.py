@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from meshq.core.instances import State
 from meshq.core.reports import Calls, Report
-from meshq.core.topology import is_broadcast, is_partition, read_name, results_service
+from meshq.core.topology import holds_calls, is_broadcast, is_partition, read_name, results_service
 from meshq.ports import QueueStats
 from meshq.scaling.subscriptions import Attributed
 from meshq.scaling.workloads import Topic
@@ -111,7 +111,7 @@ def messages(topic: Topic, mesh: MeshFigures, existing: Iterable[str] = ()) -> S
         _sum(queue.ready for queue in queues),
         _sum(queue.in_flight for queue in queues),
         None if any(queue.done is None for queue in queues) else {queue.queue: queue.done or 0.0 for queue in queues},
-        sum(queue.ready or 0 for queue in queues if queue.queue.endswith(".call")),
+        sum(queue.ready or 0 for queue in queues if holds_calls(queue.queue)),
         {queue.queue: (queue.ready or 0) + (queue.in_flight or 0) for queue in queues if _is_single(queue)},
     )
 
