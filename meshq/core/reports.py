@@ -3,7 +3,7 @@ the topics that this service calls, for retiring versions (ports.Registry.called
 
     msgpack map
       w   map   topic of its service -> [busy, busy squares, handled, failed, returned, last failure, errors]
-      c   map   topic that its app calls -> [sent, answered, expired, open, oldest open]
+      c   map   topic that its app calls -> [sent, expired, open, oldest open]
       s   map   topic -> messages in its spool
       r   map   topic of its service -> messages that wait in the broker for another attempt
       n   uint  slots
@@ -56,9 +56,7 @@ class Calls(NamedTuple):
     """The waited calls to one topic, without those with an ordering key, which go to other queues."""
 
     sent: int = 0
-    """A counter, like the next two. It is the sum of the next three."""
-    answered: int = 0
-    """Calls with an answer or a refusal, and calls whose caller hung up."""
+    """A counter, like `expired`."""
     expired: int = 0
     """Calls without an answer in time."""
     open: int = 0
@@ -160,7 +158,7 @@ def decode_report(packed: bytes) -> Report:
         _by_topic(
             content, "w", lambda row: Work(*_row(row, 4, _seconds, _seconds, _count, _count, _count, _text, _count))
         ),
-        _by_topic(content, "c", lambda row: Calls(*_row(row, 5, _count, _count, _count, _count, _seconds))),
+        _by_topic(content, "c", lambda row: Calls(*_row(row, 4, _count, _count, _count, _seconds))),
         _by_topic(content, "s", _count),
         _count(content.get("n", 0)),
         _by_topic(content, "r", _count),

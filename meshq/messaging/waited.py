@@ -126,7 +126,6 @@ class WaitedCalls:
         """The caller has gone."""
         waiting = self._take(ident)
         if waiting is not None:
-            self._counts.ended(waiting)
             self._sender.ended(waiting.call, ident, waiting.route.topic, "hung-up", waiting.since)
 
     def expect(self, ident: str, service: str, seconds: float, told: Told) -> None:
@@ -278,7 +277,8 @@ class WaitedCalls:
             self._answer(waiting, problem.as_response())
 
     def _answer(self, waiting: Waiting, response: HttpResponse, *, expired: bool = False) -> None:
-        self._counts.ended(waiting, expired=expired)
+        if expired:
+            self._counts.record_timeout(waiting)
         tell(response.headers, waiting.route.told)
         response.headers.append((b"Meshq-Message-Id", waiting.id.encode()))
         code = error_code(response) or str(response.status)
@@ -336,7 +336,6 @@ class DeadlineTimer(Generic[T]):
 @dataclass(slots=True)
 class _Count:
     sent: int = 0
-    answered: int = 0
     expired: int = 0
 
 
@@ -357,11 +356,9 @@ class CallCounts:
             count = self._topics[topic] = _Count()
         count.sent += 1
 
-    def ended(self, waiting: Waiting, *, expired: bool = False) -> None:
-        """The call has an answer, has lost its caller, or has `expired`."""
+    def record_timeout(self, waiting: Waiting) -> None:
         if not waiting.call.key and (count := self._topics.get(waiting.route.topic)) is not None:
-            count.expired += expired
-            count.answered += not expired
+            count.expired += 1
 
     def forget(self, waiting: Waiting) -> None:
         """Forget the call's topic, which does not exist."""
@@ -378,8 +375,6 @@ class CallCounts:
                 open_now[topic] += 1
                 oldest.setdefault(topic, each.since)
         return {
-            topic: Calls(
-                count.sent, count.answered, count.expired, open_now[topic], max(0.0, now - oldest.get(topic, now))
-            )
+            topic: Calls(count.sent, count.expired, open_now[topic], max(0.0, now - oldest.get(topic, now)))
             for topic, count in self._topics.items()
         }

@@ -15,7 +15,7 @@ from tests.support.users import limited
 
 REPORT = Report(
     {"orders.v2": Work(1.5, 2.25, 3, 1, 0, "503")},
-    {"billing.v1": Calls(10, 7, 1, 2, 0.75)},
+    {"billing.v1": Calls(10, 1, 2, 0.75)},
     {"stock.v1": 4},
     16,
     unready=Unready("GET /healthz answered 503", 7.5),

@@ -26,7 +26,7 @@ from tests.support.http_tools import Peer, connected, within
 
 
 def _report(at: int, sent: int, late: int, handled: int, busy: float) -> Reported:
-    calls, work = {"orders.v1": Calls(sent, sent - late, late, 1)}, {"shop.v1": Work(busy, 0, handled, handled // 10)}
+    calls, work = {"orders.v1": Calls(sent, late, 1)}, {"shop.v1": Work(busy, 0, handled, handled // 10)}
     return Reported("shop", "shop-1", at * 1000, Report(work, calls))
 
 

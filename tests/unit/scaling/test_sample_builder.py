@@ -325,7 +325,7 @@ def test_no_slots_is_not_known() -> None:
 
 
 def calls(expired: int = 0, oldest: float = 0.0, spooled: int = 0) -> Report:
-    return Report(calls={TOPIC: Calls(100, 50, expired, 50 - expired, oldest)}, spooled={TOPIC: spooled})
+    return Report(calls={TOPIC: Calls(100, expired, 50 - expired, oldest)}, spooled={TOPIC: spooled})
 
 
 def test_messages_on_their_senders_disks() -> None:

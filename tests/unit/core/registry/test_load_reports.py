@@ -36,7 +36,7 @@ reports = st.builds(
     st.dictionaries(
         topics, st.builds(Work, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts), max_size=20
     ),
-    st.dictionaries(topics, st.builds(Calls, counts, counts, counts, counts, seconds), max_size=20),
+    st.dictionaries(topics, st.builds(Calls, counts, counts, counts, seconds), max_size=20),
     st.dictionaries(topics, counts, max_size=20),
     st.integers(0, 10_000),
     st.dictionaries(topics, counts, max_size=20),
@@ -96,7 +96,7 @@ def test_what_a_later_version_adds_is_ignored() -> None:
         {"w": {"a.v1": [float("inf"), 1.0, 1, 0]}},
         {"w": {"a.v1": [1.0, -1.0, 1, 0]}},
         {"w": {"a.v1": [1.0, 1.0, 1.0, 0]}},
-        {"c": {"a.v1": [1, 1, 1, True, 0.0]}},
+        {"c": {"a.v1": [1, 1, True, 0.0]}},
         {"s": {"a.v1": -1}},
         {"n": "16"},
         {"a": "orders.v1"},
@@ -209,7 +209,7 @@ async def test_report_counts_the_work_of_the_app_and_the_calls_of_its_caller(har
 
     work = Work(pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", errors=1)
     assert (await next_report(harness, orders)).work == {"orders.v2": work}
-    assert await next_report(harness, web) == Report(calls={"orders.v2": Calls(sent=4, answered=4)})
+    assert await next_report(harness, web) == Report(calls={"orders.v2": Calls(sent=4)})
 
 
 async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(harness: Harness) -> None:
@@ -225,12 +225,12 @@ async def test_report_counts_calls_by_outcome_and_shows_the_age_of_the_oldest(ha
     await web.call("orders", headers={"Meshq-Deadline": "1"})
 
     calls = (await next_report(harness, web)).calls
-    assert calls == {"orders.v1": Calls(3, 0, 1, 2, pytest.approx(harness.now - began, abs=0.3))}
+    assert calls == {"orders.v1": Calls(3, 1, 2, pytest.approx(harness.now - began, abs=0.3))}
 
     abandoned.cancel()
     await asyncio.sleep(1)
     calls = (await next_report(harness, web)).calls
-    assert calls == {"orders.v1": Calls(3, 1, 1, 1, pytest.approx(harness.now - began - 1, abs=0.3))}
+    assert calls == {"orders.v1": Calls(3, 1, 1, pytest.approx(harness.now - began - 1, abs=0.3))}
 
 
 async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Harness, tmp_path: Path) -> None:
