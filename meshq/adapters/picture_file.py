@@ -7,6 +7,7 @@ import hashlib
 import logging
 import os
 import stat
+import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,9 @@ logger = logging.getLogger(__name__)
 
 MAX_BYTES = 32 * 2**20
 """Enough for about 100,000 instances."""
+
+_WRITE_LOCK = threading.Lock()
+"""The temporary file is named after the process, and `meshq dev` runs several sidecars in one process."""
 
 
 def cache_folder(environment: Mapping[str, str]) -> Path | None:
@@ -54,7 +58,8 @@ class PictureFile:
 
     def save(self, picture: Snapshot, saved_ms: int) -> None:
         try:
-            self._write(encode_picture(picture, saved_ms))
+            with _WRITE_LOCK:
+                self._write(encode_picture(picture, saved_ms))
         except (OSError, ValueError) as error:
             before, self._fault = self._fault, getattr(error, "strerror", None) or str(error)
             if self._fault != before:

@@ -2,6 +2,7 @@
 
 import os
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -125,6 +126,14 @@ def test_one_that_is_too_large_is_not_written(
     file.save(PICTURE, 2)
     assert "more than the limit" in caplog.text
     assert file.load() is None, "nor read"
+
+
+def test_sidecars_in_one_process_can_save_concurrently(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    files = [PictureFile(tmp_path, URL, "default", private=True) for _ in range(100)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda file: file.save(PICTURE, 1), files))
+    assert files[0].load() == KeptPicture(OLD, 1)
+    assert not caplog.records
 
 
 def test_what_a_killed_process_left_behind_is_no_obstacle(file: PictureFile) -> None:
