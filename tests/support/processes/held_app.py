@@ -8,7 +8,6 @@ of one service may share one. By its path a request gets
     /bytes/<number>    so many bytes
     /garbage           what is not HTTP
     /half              the beginning of an answer, then the connection's end
-    /busy              how many requests were here at once, at most
     /mode/<mode>       from now on `anything else` is treated so: `well`, `slow` (held until the mode changes, then answered),
                        `garbage`, `half`, or a status
     anything else      its own body again
@@ -27,9 +26,6 @@ class App(ThreadingHTTPServer):
 
     def __init__(self, port: int, journal: str) -> None:
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-        self._lock = threading.Lock()
-        self._here = 0
-        self.most = 0
         self.released: dict[str, threading.Event] = defaultdict(threading.Event)
         self._mode = threading.Condition()
         self._called = "well"
@@ -49,11 +45,6 @@ class App(ThreadingHTTPServer):
         with self._mode:
             self._mode.wait_for(lambda: self._called != "slow")
             return self._called
-
-    def enter(self, number: int) -> None:
-        with self._lock:
-            self._here += number
-            self.most = max(self.most, self._here)
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -77,22 +68,16 @@ class Handler(BaseHTTPRequestHandler):
         elif first == "mode":
             self.server.change(name)
             self.answer(200, b"")
-        elif first == "busy":
-            self.answer(200, b"%d" % self.server.most)
         else:
             self.work(first, name, body)
 
     def work(self, first: str, name: str, body: bytes) -> None:
         headers = {field.lower(): value for field, value in self.headers.items()}
         self.server.note({"method": self.command, "path": self.path, "pid": os.getpid(), "headers": headers})
-        self.server.enter(1)
-        try:
-            if first == "hold":
-                self.server.released[name].wait()
-            elif first not in ("status", "bytes", "garbage", "half"):
-                first, name = _as_told(self.server.mode(), first, name)
-        finally:
-            self.server.enter(-1)
+        if first == "hold":
+            self.server.released[name].wait()
+        elif first not in ("status", "bytes", "garbage", "half"):
+            first, name = _as_told(self.server.mode(), first, name)
         match first:
             case "status":
                 self.answer(int(name), b"as asked")

@@ -72,10 +72,6 @@ class Load:
         assert [call for call in self.calls if call.error] == []
         assert {call.code for call in self.failed()} <= CODES
 
-    def assert_well(self) -> None:
-        self.assert_answered()
-        assert self.failed() == []
-
 
 def _one(connection: Connection, method: str, address: str, path: str) -> Call:
     headers = {"Meshq-Timeout": "30s"}

@@ -276,9 +276,6 @@ class App:
         """From now on: `well`, `slow`, `garbage`, `half` or a status (held_app.py)."""
         ask(self.port, f"/mode/{name}")
 
-    def most_at_once(self) -> int:
-        return int(ask(self.port, "/busy").body)
-
 
 class Pod(NamedTuple):
     app: App
