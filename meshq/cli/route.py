@@ -18,7 +18,7 @@ from meshq.cli.show import ControlUrl, DryRun, Format, Watch, format_option, sho
 from meshq.core.http import header
 from meshq.core.names import check_service
 from meshq.core.policy import WhenAbsent
-from meshq.core.policy_parsing import KEYS
+from meshq.core.policy_codec import KEYS
 
 app = typer.Typer(
     help="Which version gets which calls, and who may call. A route policy also says what happens while no instance is ready.",
@@ -205,7 +205,7 @@ def _present(way: reach.Reach, path: str, service: str) -> dict[str, Any]:
 
 def merged(policy: Mapping[str, Any], given: Mapping[str, Any], unset: list[str]) -> dict[str, Any]:
     """`policy` with the options applied; an option that is None was not given. If the fallback list changes and
-    `whenAbsent` is not given, `whenAbsent` is removed, so that its default follows the new list (policy_parsing).
+    `whenAbsent` is not given, `whenAbsent` is removed, so that its default follows the new list.
     Otherwise the list might have no effect."""
     unknown = [key for key in unset if key not in KEYS[1:]]
     if unknown:

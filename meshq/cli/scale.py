@@ -170,8 +170,7 @@ def _outcomes_table(body: list[dict[str, Any]]) -> Table:
 
 
 def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
-    from meshq.core.maps import BadMap
-    from meshq.core.scaling.policy import read_policy
+    from meshq.formats.scaling_policy import parse_text_settings
     from meshq.scaling.simulate.traces import BadTrace, read
 
     given: dict[str, Any] = {}
@@ -182,10 +181,10 @@ def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
         given[key] = value
     try:
         traces = [read(file) for file in files]
-        return [replace(trace, policy=read_policy(given, trace.policy)) for trace in traces]
+        return [replace(trace, policy=parse_text_settings(given, trace.policy)) for trace in traces]
     except BadTrace as error:
         raise typer.BadParameter(str(error), param_hint="TRACE") from error
-    except BadMap as error:
+    except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--policy") from error
 
 

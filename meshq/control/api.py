@@ -46,7 +46,7 @@ from meshq.core.http import (
 )
 from meshq.core.instances import Snapshot, State
 from meshq.core.names import parse_event
-from meshq.core.policy_parsing import policy_as_json
+from meshq.core.policy_codec import policy_as_json
 from meshq.core.scaling.values import EVERY
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq.ports import Exchange

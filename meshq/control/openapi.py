@@ -14,8 +14,7 @@ from meshq.control.registration import STATES
 from meshq.core import names
 from meshq.core.http import HttpRequest
 from meshq.core.instances import State
-from meshq.core.policy import WhenAbsent
-from meshq.core.policy_parsing import MAX_BACKLOG, MAX_WEIGHT
+from meshq.core.policy import MAX_BACKLOG, MAX_WEIGHT, WhenAbsent
 from meshq.core.self_requests import MAX_REASON
 
 Schema = dict[str, Any]

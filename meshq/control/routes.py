@@ -3,11 +3,14 @@
 from meshq.control import bodies
 from meshq.control.errors import NotThere
 from meshq.control.pictures import CurrentPicture
-from meshq.core.errors import Code, refusing
+from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed
 from meshq.core.names import check_service
-from meshq.core.policy_parsing import doubts, parse_policy, policy_as_json
+from meshq.core.policy_codec import policy_as_json
+from meshq.formats.route_policy import RoutePolicy, doubts
+from meshq.formats.yaml_file import Document
 from meshq.ports import Clock
+from meshq.settings import BadSettings
 
 DOUBTS = b"Meshq-Doubts"
 
@@ -31,8 +34,11 @@ async def answer(
 async def _put(pictures: CurrentPicture, clock: Clock, service: str, data: object, dry_run: bool) -> HttpResponse:
     checked(service)
     picture = await pictures.now()
-    with refusing(Code.BAD_REQUEST, f"the policy of {service}"):
-        policy = parse_policy(service, data, now_ms=clock.mesh_ms(), before=picture.policies.get(service))
+    try:
+        model = Document({}).validate(RoutePolicy, data)
+        policy = model.to_policy(service, now_ms=clock.mesh_ms(), previous=picture.policies.get(service))
+    except (BadSettings, ValueError) as error:
+        raise refuse(Code.BAD_REQUEST, f"the policy of {service}: {error}") from error
     if not dry_run:
         await pictures.registry.put_policy(service, policy)
     known = picture.services.get(service)

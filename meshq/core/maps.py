@@ -3,11 +3,6 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
-from meshq.core.names import parse_major
-
-MAX_MAJORS = 100
-"""The most majors in one list or map of a policy."""
-
 _T = TypeVar("_T")
 
 
@@ -36,14 +31,6 @@ class MapReader:
             return read(value)
         except ValueError as error:
             self.faults += _faults_at(key, error)
-        return default
-
-    def take_all(self, read: Callable[[], _T], default: _T) -> _T:
-        """Read several keys of this map at once."""
-        try:
-            return read()
-        except BadMap as error:
-            self.faults += error.faults
         return default
 
     def require(self, *keys: str) -> None:
@@ -98,35 +85,3 @@ def parse_flag(value: object) -> bool:
     if not isinstance(value, bool):
         raise ValueError("give true or false")  # noqa: TRY004 - as for wrong values
     return value
-
-
-def read_major(value: object) -> int:
-    if isinstance(value, bool) or not isinstance(value, int | str):
-        raise ValueError(f'{shown(value)!r} is not a major version such as "2"')  # noqa: TRY004 - as for wrong values
-    return parse_major(str(value))
-
-
-def read_majors(given: Iterable[object]) -> list[int]:
-    listed = list(given)
-    if len(listed) > MAX_MAJORS:
-        raise ValueError(f"{len(listed)} versions are more than {MAX_MAJORS}")
-    majors = [read_major(each) for each in listed]
-    twice = sorted({major for major in majors if majors.count(major) > 1})
-    if twice:
-        raise ValueError(f"{twice[0]} is named twice")
-    return majors
-
-
-def read_by_major(value: object, read: Callable[[int, Any], _T], otherwise: str) -> dict[int, _T]:
-    """Read a map whose keys are major versions. `otherwise` is the error message if `value` is not a map."""
-    if not isinstance(value, Mapping):
-        raise ValueError(otherwise)  # noqa: TRY004
-    faults, found = [], {}
-    for major, given in zip(read_majors(value), value.values(), strict=True):
-        try:
-            found[major] = read(major, given)
-        except ValueError as error:
-            faults += _faults_at(str(major), error)
-    if faults:
-        raise BadMap(faults)
-    return dict(sorted(found.items()))

@@ -16,7 +16,9 @@ MAX_EVENT = 120
 MAX_INSTANCE = 63
 MAX_MAJOR = 2**31 - 1
 
-_SERVICE = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?", re.ASCII)
+SERVICE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
+
+_SERVICE = re.compile(SERVICE_PATTERN, re.ASCII)
 _EVENT = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 _MAJOR = re.compile(r"0|[1-9][0-9]{0,9}", re.ASCII)
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^:@/?#\[\]\\\s]*))(?::[0-9]{0,5})?", re.ASCII)

@@ -17,7 +17,7 @@ import msgpack
 
 from meshq.core.instances import Commands, Current, Instance, Load, Pause, ServiceRecord, Snapshot, State
 from meshq.core.names import BadName, Version, parse_version
-from meshq.core.policy_parsing import parse_policy, policy_as_json
+from meshq.core.policy_codec import decode_policy, policy_as_json
 from meshq.core.subscriptions import Declaration
 
 _MAGIC = b"meshq-picture 1\n"
@@ -63,7 +63,7 @@ def decode_picture(data: bytes) -> KeptPicture:
     try:
         content = msgpack.unpackb(packed)
         services = {name: _service(name, majors, rows, content) for name, majors, rows in content["services"]}
-        policies = {name: parse_policy(name, policy) for name, policy in content["policies"].items()}
+        policies = {name: decode_policy(name, policy)[0] for name, policy in content["policies"].items()}
         picture = Snapshot(
             int(content["revision"]),
             MappingProxyType(services),

@@ -1,13 +1,18 @@
 """The route policy of a service: how calls are spread over its versions, what happens while a version has no ready
-instance, and who may call. `policy_parsing` reads and shows policies; `routing` applies them."""
+instance, and who may call. `policy_codec` stores policies; `routing` applies them."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
 from meshq.core.scaling.values import Scaling
+
+MAX_WEIGHT = 1_000_000
+MAX_BACKLOG = 2**31 - 1
+MAX_DELAYS = 98
+"""One before each attempt but the first."""
 
 
 class WhenAbsent(Enum):
@@ -16,6 +21,10 @@ class WhenAbsent(Enum):
     WAIT = "wait"  # in its queue
     FALLBACK = "fallback"  # to the first version of `fallback` that has one; else it waits
     FAIL = "fail"  # `no-instance`
+
+
+def default_when_absent(fallback: Collection[int]) -> WhenAbsent:
+    return WhenAbsent.FALLBACK if fallback else WhenAbsent.WAIT
 
 
 class Mirror(NamedTuple):

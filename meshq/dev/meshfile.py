@@ -8,22 +8,25 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BeforeValidator, Field, SkipValidation, ValidationError
+from pydantic import AfterValidator, BeforeValidator, Field, SkipValidation, ValidateAs, ValidationError
 
 from meshq.control import SERVICE as CONTROL_SERVICE
 from meshq.core import names
 from meshq.core.maps import BadMap
 from meshq.core.names import BadName, Version
-from meshq.core.scaling.policy import read_policy
 from meshq.core.scaling.values import ScalingPolicy
 from meshq.core.selectors import Address, parse_address
 from meshq.core.subscription_parsing import parse as parse_subscription
 from meshq.core.subscription_parsing import parse_short, twice
 from meshq.core.subscriptions import Subscription
 from meshq.dev.process import Restart
-from meshq.settings import BadSettings, SettingFault, yaml_file
+from meshq.formats import yaml_file
+from meshq.formats.model import StrictModel, did_you_mean
+from meshq.formats.scaling_policy import ScalingTargets
+from meshq.formats.types import integer, matching
+from meshq.formats.yaml_file import Document
+from meshq.settings import BadSettings, SettingFault
 from meshq.settings.rules import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, read_values
-from meshq.settings.yaml_file import Document, StrictModel, did_you_mean
 
 MAX_REPLICAS = 50
 """For one app."""
@@ -34,12 +37,6 @@ apps:
     version: 1.0.0
     command: python3 orders.py    # it listens on $PORT
 """
-
-SHAPES = {
-    "mesh": "give lower-case letters, digits and hyphens, at most 40",
-    "health": "give a path such as /healthz",
-}
-
 
 APP_KEYS = {
     "service": "service",
@@ -131,6 +128,13 @@ class SidecarBlock:
     lines: Mapping[str, int | None] = field(default_factory=dict)
 
 
+class AppScaling(ScalingTargets):
+    """The autoscaling targets of one app."""
+
+    max: Annotated[int, integer(1, MAX_REPLICAS)] | None = None
+    """The maximum number of replicas, at most 50. Default: 20."""
+
+
 class App(StrictModel):
     """One entry of `apps`."""
 
@@ -147,7 +151,7 @@ class App(StrictModel):
     0: the app serves nothing and only calls out."""
     replicas: Annotated[int, Field(ge=1, le=MAX_REPLICAS)] = 1
     """The number of replicas, each with its own sidecar. Ignored with `scale`."""
-    health: Annotated[str, Field(pattern=r"^(/\S*)?$")] = ""
+    health: Annotated[str, matching(r"(/\S*)?", "a path such as /healthz")] = ""
     """The path of the app's health probe. Without it the probe is a TCP connect."""
     intercept: dict[
         ListenPort, Annotated[Address, BeforeValidator(lambda value: parse_address(yaml_file.text(value)))]
@@ -165,7 +169,7 @@ class App(StrictModel):
     """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
     restart: Restart = Restart.ON_FAILURE
     """When to restart a command that has ended. Replicas of an app with `scale` are always restarted."""
-    scale: ScalingPolicy | None = None
+    scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The scaling policy, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
     host_ports: Annotated[Any, BeforeValidator(_not_here)] = None
     dns_capture: Annotated[Any, BeforeValidator(_not_here)] = None
@@ -191,7 +195,10 @@ class App(StrictModel):
 
 
 class MeshFile(StrictModel):
-    mesh: Annotated[Text, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$")] = "default"
+    mesh: Annotated[
+        Text,
+        matching(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "a name of up to 40 lower-case letters, digits and hyphens"),
+    ] = "default"
     """The name of the mesh."""
     broker: BrokerUrl = "embedded:"
     """`embedded`, with queues in `.meshq/` beside the file, or the URL of a RabbitMQ."""
@@ -207,7 +214,7 @@ class MeshFile(StrictModel):
         try:
             return MeshFile(mesh=self.mesh, broker=broker, registry=registry, apps=self.apps)
         except ValidationError as error:
-            said = {f"--{each['loc'][0]}": each["msg"].removeprefix("Value error, ") for each in error.errors()}
+            said = {f"--{each['loc'][0]}": each["msg"] for each in error.errors()}
             raise BadSettings([SettingFault(option, message) for option, message in said.items()]) from error
 
 
@@ -220,9 +227,9 @@ def parse(text: str) -> MeshFile:
     document = Document(text, "mesh:, broker: and apps:")
     faults: list[SettingFault] = []
     try:
-        mesh = MeshFile.model_validate(document.at())
-    except ValidationError as error:
-        faults = document.faults(error, MeshFile, shapes=SHAPES)
+        mesh = document.validate(MeshFile, document.at())
+    except BadSettings as invalid:
+        faults = invalid.faults
     apps = tuple(_apps(document, faults))
     if faults:
         raise BadSettings(sorted(faults, key=lambda fault: fault.line or 0))
@@ -242,12 +249,11 @@ def _apps(document: Document, faults: list[SettingFault]) -> Iterator[App]:
             continue
         written_keys = {key for key, value in entry.items() if value is not None}
         entry["subscribe"] = _subscriptions(entry.get("subscribe"), document, index, faults)
-        entry["scale"] = _scale(entry, document, index, faults)
         entry["sidecar"] = _sidecar(entry.get("sidecar"), document, index, faults)
         try:
-            app = App.model_validate(entry)
-        except ValidationError as error:
-            faults += document.faults(error, App, ("apps", index), SHAPES)
+            app = document.validate(App, entry, ("apps", index))
+        except BadSettings as invalid:
+            faults += invalid.faults
         else:
             yield _merge_sidecar(app, index, written_keys, faults)
 
@@ -297,23 +303,6 @@ def _merge_sidecar(app: App, index: int, written_keys: set[str], faults: list[Se
             at = place(app, index, f"sidecar.{camel_case(name)}")
             faults.append(SettingFault(at, message, app.sidecar.lines[name]))
     return app.model_copy(update=update)
-
-
-def _scale(entry: dict[str, Any], document: Document, app: int, faults: list[SettingFault]) -> ScalingPolicy | None:
-    """Parsed like the `scale` of a route policy, but applies to this version only."""
-    if "scale" not in entry:
-        return None
-    base = ("apps", app, "scale")
-    found: list[tuple[str, str]] = []
-    policy = ScalingPolicy()
-    try:
-        policy = read_policy(entry["scale"])
-    except BadMap as bad:
-        found += bad.faults
-    if policy.max > MAX_REPLICAS:
-        found.append(("max", f"must be less than or equal to {MAX_REPLICAS}"))
-    faults += [document.fault((*base, key) if key else base, message) for key, message in found]
-    return policy
 
 
 def _subscriptions(listed: Any, document: Document, app: int, faults: list[SettingFault]) -> tuple[Subscription, ...]:

@@ -13,15 +13,18 @@ from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from meshq.core.call import MAX_TIMEOUT_MS
 from meshq.core.http import carry, controls, is_path
 from meshq.core.selectors import Address, parse_address
 from meshq.core.units import parse_duration_ms, parse_size
+from meshq.formats import yaml_file
+from meshq.formats.model import StrictModel
+from meshq.formats.types import matching
+from meshq.formats.yaml_file import Document
 from meshq.gateway.matching import Conditions, normal_path
-from meshq.settings import BadSettings, yaml_file
-from meshq.settings.yaml_file import Document, StrictModel
+from meshq.settings import BadSettings
 
 LEAST = """\
 routes:
@@ -133,7 +136,7 @@ class ValueMatch(StrictModel):
 
 class Match(StrictModel):
     path: Annotated[PathMatch, _given_as("value")] = PathMatch()
-    method: Annotated[str, Field(pattern=r"^[A-Z]{1,32}$")] = ""
+    method: Annotated[str, matching("[A-Z]{1,32}", "a method such as POST")] = ""
     headers: tuple[ValueMatch, ...] = ()
     query_params: tuple[ValueMatch, ...] = ()
 
@@ -416,7 +419,7 @@ class WaitingLimits(StrictModel):
 class FromKubernetes(StrictModel):
     """Takes listeners and routes from Kubernetes objects (meshq/gateway/kube)."""
 
-    service: Annotated[Text, Field(pattern=r"^[a-z0-9-]+/[a-z0-9-]+$")]
+    service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
     service_per_gateway: bool = False
     ignored_annotations: tuple[Text, ...] = ()
 
@@ -427,7 +430,7 @@ class GatewayFile(StrictModel):
     routes: Annotated[tuple[HttpRoute, ...], Field(min_length=1)] = ()
     trusted_proxies: tuple[Network, ...] = ()
     limits: WaitingLimits = WaitingLimits()
-    status_path: Annotated[PathText, Field(pattern=r"/$")] = STATUS_PATH
+    status_path: Annotated[PathText, matching(".*/", "a path that ends with /")] = STATUS_PATH
 
     @property
     def access(self) -> list[AccessRules]:
@@ -473,15 +476,7 @@ def read(path: Path) -> Sources:
 def parse(text: str) -> GatewayFile:
     """Raises BadSettings with every fault."""
     document = Document(text, "listeners: and routes:")
-    try:
-        config = GatewayFile.model_validate(document.at())
-    except ValidationError as error:
-        shapes = {
-            "method": "give a method such as POST",
-            "statusPath": "give a path that ends with /",
-            "service": "give the Service before the gateway as namespace/name",
-        }
-        raise BadSettings(document.faults(error, GatewayFile, shapes=shapes)) from error
+    config = document.validate(GatewayFile, document.at())
     faults = [
         document.fault(place, message) for place, message in (*_empty_values(document.at()), *_contradictions(config))
     ]

@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 from meshq.core import names
 from meshq.core.maps import read_each
 from meshq.core.names import Version, parse_event
-from meshq.core.policy_parsing import parse_retry
+from meshq.core.policy_codec import parse_retry
 from meshq.core.selectors import Address, parse_address
 from meshq.core.sinks import parse_sinks, parse_workers
 from meshq.core.subscription_parsing import parse_list

@@ -21,7 +21,7 @@ from pydantic_core import PydanticUndefined
 
 from meshq.core.names import EventAddress, Version
 from meshq.core.policy import RetryPolicy
-from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.scaling.values import DURATIONS, ScalingPolicy
 from meshq.core.selectors import Address
 from meshq.core.subscriptions import Subscription
 from meshq.core.units import show_duration_ms
@@ -217,12 +217,11 @@ def _keys(model: type[BaseModel]) -> str:
 
 
 def _scale_keys() -> str:
-    meaning, rows = meanings(ScalingPolicy), []
-    for field in fields(ScalingPolicy):
-        shown = "number" if field.name in ("min", "max", "quantile") else "duration"
-        usual = f"`{field.default}`" if shown == "number" else default(field.default, shown)
-        rows.append([f"`{field.name}`", shown, usual, meaning[field.name]])
-    return table(["key", "type", "default", "meaning"], rows)
+    rows = [
+        [f"`{name}`", "duration" if name in DURATIONS else "number", " ".join(str(field.description).split())]
+        for name, field in meshfile.AppScaling.model_fields.items()
+    ]
+    return table(["key", "type", "meaning"], rows)
 
 
 SETTINGS_PAGE = """\

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.policy_parsing import parse_policy
 from tests.fault.management_proxy import fronted
 from tests.support.fakes.http_node import Told
 from tests.support.fakes.kube_api import KubeApi, serving
 from tests.support.operations import EVENTS_A_DAY, SEED, drawn
+from tests.support.policies import parse_policy
 from tests.support.processes.pods import Pod, ProcessMesh, Sidecar, mesh
 from tests.support.processes.signals import in_a_thread
 from tests.support.registries import put_policies

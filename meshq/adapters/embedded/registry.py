@@ -34,7 +34,7 @@ from meshq.core.instances import (
 from meshq.core.known_subscriptions import Known, as_json, read
 from meshq.core.names import Version, check_service, parse_major, parse_topic, parse_version
 from meshq.core.policy import Policy
-from meshq.core.policy_parsing import parse_policy, policy_as_json
+from meshq.core.policy_codec import decode_policy, policy_as_json
 from meshq.core.reports import Report, Reported
 from meshq.ports import ANNOUNCEMENTS_KEPT, Announced, Clock, Fenced
 from meshq.tasks import happens
@@ -322,7 +322,9 @@ class EmbeddedRegistry:
                 check_service(name): {parse_major(major): parse_version(version) for major, version in each.items()}
                 for name, each in content["majors"].items()
             }
-            policies = {name: parse_policy(name, policy) for name, policy in content["policies"].items()}
+            policies = {
+                check_service(name): decode_policy(name, policy)[0] for name, policy in content["policies"].items()
+            }
             policy_ms = {check_service(name): int(at) for name, at in content["policyMs"].items()}
             subscriptions = {
                 name: {known.field: (known, now) for known in map(read, each)}

@@ -11,10 +11,9 @@ import msgpack
 from meshq.core import known_subscriptions
 from meshq.core.instances import Commands, Current, Instance, Load, Pause, State, visible_state
 from meshq.core.known_subscriptions import Known
-from meshq.core.maps import BadMap
 from meshq.core.names import MAX_MAJOR, OPERATOR, Version, parse_major, parse_version
 from meshq.core.policy import Policy
-from meshq.core.policy_parsing import KEYS, parse_policy, policy_as_json
+from meshq.core.policy_codec import decode_policy, policy_as_json
 
 CURRENT_MARKS = ("asleep", "chosen")
 """The boolean fields of Current."""
@@ -241,18 +240,7 @@ def read_policy(service: str, text: bytes) -> tuple[Policy, str]:
         stored = json.loads(text)
     except (ValueError, RecursionError) as error:
         return closed(service), str(error)
-    if not isinstance(stored, dict):
-        return closed(service), "it is not a map"
-    given, fault = {key: value for key, value in stored.items() if key in KEYS}, ""
-    while True:  # dropping one key may make another invalid
-        try:
-            return parse_policy(service, given), fault
-        except BadMap as bad:
-            unread = {place.partition(".")[0] for place, _ in bad.faults}
-            for key in unread:
-                del given[key]
-            if "allow" in unread:
-                given["allow"], fault = [OPERATOR], str(bad)
+    return decode_policy(service, stored)
 
 
 def subscription(known: Known) -> str:

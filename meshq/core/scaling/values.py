@@ -11,6 +11,9 @@ EVERY = 5.0
 STALE_AFTER = 3 * EVERY
 """Older figures are no reason to remove replicas."""
 
+DURATIONS = ("wait", "lead", "idle", "stabilization")
+"""The fields of ScalingPolicy that are durations."""
+MAX_REPLICAS = 10_000
 DEFAULT_MAX = 20
 DEFAULT_LEAD = 12.0
 """Seconds for a replica to start, until a start has been measured."""
@@ -18,25 +21,16 @@ DEFAULT_LEAD = 12.0
 
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
-    """The scaling targets of one version of a service. Times are seconds. The fields' texts go into
-    docs/mesh-yaml.md."""
+    """The scaling targets of one version of a service, as `meshq.formats.scaling_policy` describes them. Durations are
+    seconds; None means that the value is derived from measurements."""
 
     wait: float = 10.0
-    """How long a message may wait before an instance takes it."""
     quantile: float = 0.95
-    """The fraction of all messages that has to be taken within that time: above 0 and below 1."""
     min: int = 0
-    """The fewest replicas."""
     max: int = DEFAULT_MAX
-    """The most replicas."""
     lead: float | None = None
-    """How long a replica takes from its order to its first message. By default this is measured."""
     idle: float | None = None
-    """Idle time before the last replica is removed. By default 3 min, or ten times the work on one message if that is
-    longer."""
     stabilization: float | None = None
-    """How long fewer replicas must be enough before any are removed. By default 5 min, or twice the lead if that is
-    longer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from typing import Literal
 from pydantic import ValidationError
 
 from meshq.core.selectors import parse_address
+from meshq.formats.yaml_file import Document
 from meshq.gateway.config import HttpRoute, RejectingRule, Rule
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.gateways import Section
@@ -36,7 +37,6 @@ from meshq.gateway.kube.objects import (
     unresolved,
 )
 from meshq.gateway.matching import Conditions, Pattern, normal_path
-from meshq.settings.yaml_file import Document
 
 MESH = "meshq.io"
 REGEX = "RegularExpression"
@@ -131,7 +131,7 @@ def read_rules(
         try:
             rule = _rule(each, resolve)
         except ValidationError as error:
-            found = Document({"rules": list(given)}).faults(error, Rule, ("rules", index))
+            found = Document({"rules": list(given)}).faults(error, ("rules", index))
             errors += [f"{fault.place}: {fault.message}" for fault in found]
         except (AttributeError, KeyError, TypeError) as error:  # another Gateway API release may allow other forms
             errors.append(f"rules[{index}] cannot be read: {error!r}")

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from meshq.core.scaling import policy as scaling_policy
-from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.scaling.values import MAX_REPLICAS, ScalingPolicy
+from meshq.formats.scaling_policy import parse_text_settings
 
 COLUMNS = ("at", "service")
 HEADING = ",".join(COLUMNS)
@@ -109,7 +110,7 @@ def _parsed(lines: Iterator[str], name: str) -> Trace:
             raise ValueError(NO_KEY.format(line[:40]))
         if key in scaling_policy.KEYS:
             policy[key] = text
-            scaling_policy.read_policy({key: text}, scaling_policy.ANY_MAX)
+            parse_text_settings({key: text}, ScalingPolicy(max=MAX_REPLICAS))  # reports the line; `max` may follow
         elif key == "outage":
             outages.append(_outage(text))
         elif key in _FIELDS:
@@ -125,8 +126,7 @@ def _parsed(lines: Iterator[str], name: str) -> Trace:
     lasts = fields.setdefault("lasts", last + TAIL)
     if lasts <= 0 or lasts < last:
         raise ValueError(f"the trace lasts {lasts:g} s, but its last message comes at {last:g}")
-    read_policy = scaling_policy.read_policy(policy)
-    return Trace(arrivals=tuple(arrivals), policy=read_policy, outages=tuple(outages), **fields)
+    return Trace(arrivals=tuple(arrivals), policy=parse_text_settings(policy), outages=tuple(outages), **fields)
 
 
 def _arrivals(lines: Iterable[str]) -> list[tuple[float, float]]:

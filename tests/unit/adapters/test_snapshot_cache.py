@@ -11,8 +11,8 @@ from meshq.adapters.picture_file import PictureFile, cache_folder
 from meshq.core.instances import Commands, Current, Instance, Load, Pause, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
 from meshq.core.picture_format import KeptPicture, decode_picture, encode_picture
-from meshq.core.policy_parsing import parse_policy
 from meshq.core.subscriptions import Declaration, Mode
+from tests.support.policies import parse_policy
 
 URL = "redis://:secret@h:6379/0"
 ORDERS = ServiceRecord(

@@ -6,13 +6,12 @@ from typing import Any
 import jsonschema
 import pytest
 from openapi_spec_validator import validate
+from pydantic import ValidationError
 
 from meshq.control import openapi
 from meshq.control.api import PATHS
 from meshq.control.tokens import Tokens
 from meshq.core import topology
-from meshq.core.maps import BadMap
-from meshq.core.policy_parsing import parse_policy
 from tests.support.control import (
     SECRET,
     declare,
@@ -21,6 +20,7 @@ from tests.support.control import (
     register,
 )
 from tests.support.harness import Harness
+from tests.support.policies import parse_policy
 
 NAMED = {
     "service": "orders",
@@ -154,7 +154,7 @@ def test_policies_and_durations_are_valid_where_the_api_takes_them() -> None:
     ]
     for policy in wrong:
         assert not valid(policy), policy
-        with pytest.raises(BadMap):
+        with pytest.raises(ValidationError):
             parse_policy("orders", policy)
 
 

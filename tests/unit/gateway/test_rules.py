@@ -11,7 +11,6 @@ from meshq.gateway.forwarding import Peer, introduce, within
 from meshq.gateway.matching import RouteTable, normal_path
 from meshq.gateway.rules import PreparedRule, location, new_path, taken_off
 from meshq.settings import BadSettings
-from meshq.settings.yaml_file import models_in
 from tests.support import ROOT
 
 HTTP_ROUTE = """
@@ -58,7 +57,7 @@ def test_the_rules_of_an_httproute_are_taken_as_they_are() -> None:
 
 
 def test_faults_say_where_they_are_and_what_to_do() -> None:
-    key, name = faults("routes:\n  - name: shop\n    rules:\n      - {backendRefs: [Orders], mod: wait}\n")
+    name, key = faults("routes:\n  - name: shop\n    rules:\n      - {backendRefs: [Orders], mod: wait}\n")
     assert name.startswith(
         "line 4: routes[0] (shop).rules[0].backendRefs[0].name: 'Orders' is not a service name: up to"
     )
@@ -72,7 +71,7 @@ def test_faults_say_where_they_are_and_what_to_do() -> None:
         ("{backendRefs: [a], matches: [{path: a}]}", "is not a path such as /orders"),
         ("{backendRefs: [a], matches: [{path: /a/../b}]}", "is not a path such as /orders"),
         ("{backendRefs: [a], matches: [{path: {type: RegularExpression, value: /a}}]}", "RegularExpression is not"),
-        ("{backendRefs: [a], matches: [{method: get}]}", "give a method such as POST"),
+        ("{backendRefs: [a], matches: [{method: get}]}", "is not a method such as POST"),
         ("{backendRefs: [a], timeouts: {request: 2}}", "'2' is not a duration"),
         ("{backendRefs: [a], mode: later}", "give 'wait' or 'async'"),
         ("{backendRefs: [a], filters: [{requestRedirect: {}}]}", "leave out backendRefs"),
@@ -133,12 +132,10 @@ def test_who_may_speak_http2() -> None:
 
 
 def test_the_page_explains_every_key() -> None:
-    text, models = (ROOT / "docs" / "gateway.md").read_text(), [GatewayFile]
-    for model in models:
-        for name, field in model.model_fields.items():
-            assert (field.alias or name) in text, f"{model.__name__}.{field.alias}"
-            models += [each for each in models_in(field.annotation) if each not in models]
-    assert len(models) > 15
+    text, schema = (ROOT / "docs" / "gateway.md").read_text(), GatewayFile.model_json_schema()
+    keys = {key for model in (schema, *schema["$defs"].values()) for key in model.get("properties", ())}
+    assert len(keys) > 50
+    assert [key for key in keys if key not in text] == []
 
 
 def rule(text: str) -> PreparedRule:

@@ -3,17 +3,20 @@
 import json
 import random
 from collections import Counter
+from contextlib import suppress
 from types import MappingProxyType
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic import ValidationError
 
-from meshq.core.maps import BadMap
 from meshq.core.names import RESERVED
 from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.policy_parsing import KEYS, parse_policy, policy_as_json
+from meshq.core.policy_codec import KEYS, decode_policy, policy_as_json
 from meshq.core.routing import DRAWS, Shares
+from meshq.formats.route_policy import RoutePolicy
+from tests.support.policies import parse_policy
 
 majors = st.integers(0, 2**31 - 1)
 services = st.from_regex(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?", fullmatch=True).filter(lambda name: name not in RESERVED)
@@ -66,6 +69,7 @@ HOP_BY_HOP = {"connection", "keep-alive", "proxy-connection", "te", "trailer", "
 def test_what_is_shown_is_read_again_as_the_same(policy: Policy, now_ms: int) -> None:
     shown = json.loads(json.dumps(policy_as_json(policy)))
     assert parse_policy(policy.service, shown, now_ms=now_ms) == policy
+    assert decode_policy(policy.service, shown) == (policy, "")
 
 
 values = st.recursive(
@@ -76,17 +80,18 @@ values = st.recursive(
 
 
 @given(values | st.dictionaries(st.sampled_from(KEYS), values, max_size=5))
-def test_anything_is_a_policy_or_has_its_faults_named(data: object) -> None:
-    policy: Policy | None
-    try:
-        policy = parse_policy("orders", data)
-    except BadMap as bad:
-        policy, named = None, bad.faults
-    if policy is None:
-        assert named
-        assert all(message for _, message in named)
-    else:
-        assert parse_policy("orders", policy_as_json(policy)) == policy
+def test_any_input_is_rejected_or_survives_storage(data: object) -> None:
+    with suppress(ValidationError):
+        model = RoutePolicy.model_validate(data)
+        policy = model.to_policy(model.service or "orders")
+        assert decode_policy(policy.service, policy_as_json(policy)) == (policy, "")
+
+
+@given(values | st.dictionaries(st.sampled_from(KEYS), values, max_size=5))
+def test_any_stored_record_decodes_to_a_policy_that_can_be_stored_again(record: object) -> None:
+    policy, _ = decode_policy("orders", record)
+    assert decode_policy("orders", policy_as_json(policy)) == (policy, "")
+    assert (policy.allow is None) == (isinstance(record, dict) and "allow" not in record)
 
 
 # --- shares -------------------------------------------------------------------------------------------------------------------

@@ -12,9 +12,9 @@ from meshq.core.http import Headers
 from meshq.core.instances import Instance, ServiceRecord, Snapshot, State, panics
 from meshq.core.names import parse_version
 from meshq.core.policy import Policy
-from meshq.core.policy_parsing import parse_policy
 from meshq.core.routing import Route, Routes, route
 from meshq.core.selectors import parse_address
+from tests.support.policies import parse_policy
 
 READY, PAUSED, UNHEALTHY, DOWN = State.READY, State.PAUSED, State.UNHEALTHY, State.DOWN
 

@@ -55,7 +55,7 @@ def test_a_file_without_keys_is_named_as_the_file_and_lasts_a_minute_longer() ->
         ("# slots: 0\nat,service\n", 1, "'0' is below 1"),
         ("# slots: many\nat,service\n", 1, "'many' is not a whole number"),
         ("# wait: 5\nat,service\n", 1, "wait: '5' is not a duration such as"),
-        ("# wait: 0s\nat,service\n", 1, "no number of replicas can meet"),
+        ("# wait: 0s\nat,service\n", 1, "from 1ms to 24h"),
         ("# min: 9\n# max: 3\nat,service\n", 3, "9 is above max"),
         ("# lasts: 5\nat,service\n9,1\n", 3, "lasts 5 s, but its last message comes at 9"),
         ("# outage: 9\nat,service\n", 1, "'9' is not a span"),

@@ -4,13 +4,18 @@ import json
 from datetime import UTC, date, datetime
 from typing import Any
 
+import jsonschema
 import pytest
+from pydantic import ValidationError
 from ruamel.yaml import YAML
 
 from meshq.adapters.redis.records import read_policy
-from meshq.core.maps import BadMap
 from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.policy_parsing import doubts, parse_policy, parse_retry, policy_as_json
+from meshq.core.policy_codec import decode_policy, parse_retry, policy_as_json
+from meshq.core.scaling.values import ScalingPolicy
+from meshq.formats.route_policy import RoutePolicy, doubts
+from meshq.formats.scaling_policy import parse_text_settings
+from tests.support.policies import parse_policy
 
 NOW = 1_800_000_000_000
 SUNSET = int(datetime(2027, 1, 31, tzinfo=UTC).timestamp()) * 1000
@@ -29,16 +34,19 @@ backlogLimit: 100000
 allow: [checkout, gateway]       # callers; absent = all
 """
 
+SCHEMA = jsonschema.Draft202012Validator(RoutePolicy.model_json_schema(), format_checker=jsonschema.FormatChecker())
+BEYOND_JSON_SCHEMA = ("above max", "comes before", "send every call", "listed twice")
+"""JSON Schema cannot compare one value with another."""
+
 
 def read(**keys: Any) -> Policy:
-    return parse_policy("orders", {key.replace("_", "-"): value for key, value in keys.items()}, now_ms=NOW)
+    return parse_policy("orders", keys, now_ms=NOW)
 
 
 def faults(data: object) -> dict[str, str]:
-    with pytest.raises(BadMap) as caught:
-        parse_policy("orders", data, now_ms=NOW)
-    assert all(f"{key}: {said}" if key else said in str(caught.value) for key, said in caught.value.faults)
-    return dict(caught.value.faults)
+    with pytest.raises(ValidationError) as caught:
+        RoutePolicy.model_validate(data)
+    return {".".join(map(str, error["loc"])): error["msg"] for error in caught.value.errors()}
 
 
 def test_the_policy_of_the_interface() -> None:
@@ -134,7 +142,7 @@ def test_since_when_it_is_deprecated() -> None:
     first = int(datetime(2026, 1, 1, tzinfo=UTC).timestamp()) * 1000
     past = int(datetime(2020, 1, 1, tzinfo=UTC).timestamp()) * 1000
     assert [told.deprecated[major].since_ms for major in (1, 2, 3)] == [first, NOW, past]
-    later = parse_policy("orders", {"deprecated": {1: None, 2: None, 4: None}}, now_ms=NOW + 5, before=told)
+    later = parse_policy("orders", {"deprecated": {1: None, 2: None, 4: None}}, now_ms=NOW + 5, previous=told)
     assert [later.deprecated[major].since_ms for major in (1, 2, 4)] == [first, NOW, NOW + 5]
 
 
@@ -143,49 +151,47 @@ def test_since_when_it_is_deprecated() -> None:
     [
         ([], "", "give a map"),
         ("orders", "", "give a map"),
-        ({"service": "billing"}, "service", "another service than 'orders'"),
         ({"wieghts": {}}, "wieghts", "did you mean weights?"),
         ({"when_absent": "fail"}, "when_absent", "did you mean whenAbsent?"),
         ({"zzz": 1}, "zzz", "choose from service, current, weights"),
         ({7: 1}, "7", "no such key"),
-        ({"weights": [90, 10]}, "weights", "give each version its share"),
+        ({"weights": [90, 10]}, "weights", "give a map"),
         ({"weights": {"1": 0, "2": 0}}, "weights", "add up to 0"),
-        ({"weights": {"1": -1}}, "weights.1", "not a whole number from 0"),
-        ({"weights": {"1": True}}, "weights.1", "not a whole number from 0"),
-        ({"weights": {"1": 0.5}}, "weights.1", "not a whole number from 0"),
-        ({"weights": {"v1": 5}}, "weights", "not a major version"),
-        ({"weights": {True: 5}}, "weights", "not a major version"),
-        ({"weights": {"1": 5, 1: 6}}, "weights", "1 is named twice"),
-        ({"weights": dict.fromkeys(range(101), 1)}, "weights", "101 versions are more than 100"),
+        ({"weights": {"1": -1}}, "weights.1", "greater than or equal to 0 (given: -1)"),
+        ({"weights": {"1": True}}, "weights.1", "give a whole number"),
+        ({"weights": {"1": 0.5}}, "weights.1", "give a whole number"),
+        ({"weights": {"v1": 5}}, "weights.v1", "not a major version"),
+        ({"weights": {True: 5}}, "weights.1", "not a major version"),
+        ({"weights": {"1": 5, 1: 6}}, "weights", "1 is listed twice"),
+        ({"weights": dict.fromkeys(range(101), 1)}, "weights", "at most 100 entries"),
         ({"sticky": "X-User"}, "sticky", "header:X-User"),
         ({"sticky": "cookie:a"}, "sticky", "header:X-User"),
-        ({"sticky": "header:"}, "sticky", "not the name of a header"),
-        ({"sticky": "header:a b"}, "sticky", "not the name of a header"),
+        ({"sticky": "header:"}, "sticky", "header:X-User"),
+        ({"sticky": "header:a b"}, "sticky", "header:X-User"),
         ({"sticky": "header:Meshq-Key"}, "sticky", "go to the same version anyway"),
         ({"sticky": "header:Meshq-Token"}, "sticky", "does not cross the mesh"),
         ({"sticky": "header:Connection"}, "sticky", "does not cross the mesh"),
-        ({"sticky": 5}, "sticky", "header:X-User"),
+        ({"sticky": 5}, "sticky", "give text"),
         ({"mirror": "3"}, "mirror", "give a map"),
         ({"mirror": {"percent": 5}}, "mirror.to", "is required"),
         ({"mirror": {"to": 3}}, "mirror.percent", "is required"),
-        ({"mirror": {"to": 3, "percent": 101}}, "mirror.percent", "not a percentage"),
-        ({"mirror": {"to": 3, "percent": -1}}, "mirror.percent", "not a percentage"),
-        ({"mirror": {"to": 3, "percent": float("nan")}}, "mirror.percent", "not a percentage"),
-        ({"mirror": {"to": 3, "percent": "5%"}}, "mirror.percent", "not a percentage"),
+        ({"mirror": {"to": 3, "percent": 101}}, "mirror.percent", "less than or equal to 100"),
+        ({"mirror": {"to": 3, "percent": -1}}, "mirror.percent", "greater than or equal to 0"),
+        ({"mirror": {"to": 3, "percent": "5%"}}, "mirror.percent", "give a number"),
         ({"mirror": {"to": 3, "percent": 5, "precent": 5}}, "mirror.precent", "did you mean percent?"),
         (
             {"mirror": {"to": 3, "percent": 5}, "weights": {3: 1, 2: 0}},
-            "mirror.to",
+            "mirror",
             "the weights send every call to 3 already",
         ),
-        ({"fallback": "1"}, "fallback", "give a list of versions"),
-        ({"fallback": ["1", 1]}, "fallback", "1 is named twice"),
-        ({"fallback": ["one"]}, "fallback", "not a major version"),
+        ({"fallback": "1"}, "fallback", "give a list"),
+        ({"fallback": ["1", 1]}, "fallback", "1 is listed twice"),
+        ({"fallback": ["one"]}, "fallback.0", "not a major version"),
         ({"whenAbsent": "fallback"}, "whenAbsent", "needs a list of versions"),
-        ({"whenAbsent": "queue"}, "whenAbsent", "not one of wait, fallback, fail"),
-        ({"whenAbsent": ["wait"]}, "whenAbsent", "not one of wait, fallback, fail"),
-        ({"deprecated": ["1"]}, "deprecated", "give versions"),
-        ({"deprecated": {"x": None}}, "deprecated", "not a major version"),
+        ({"whenAbsent": "queue"}, "whenAbsent", "give 'wait', 'fallback' or 'fail'"),
+        ({"whenAbsent": ["wait"]}, "whenAbsent", "give 'wait', 'fallback' or 'fail'"),
+        ({"deprecated": ["1"]}, "deprecated", "give a map"),
+        ({"deprecated": {"x": None}}, "deprecated.x", "not a major version"),
         ({"deprecated": {"1": "2027-01-31"}}, "deprecated.1", "give a map"),
         ({"deprecated": {"1": {"sunset": "soon"}}}, "deprecated.1.sunset", "not a date such as"),
         ({"deprecated": {"1": {"sunset": 2027}}}, "deprecated.1.sunset", "not a date such as"),
@@ -196,30 +202,45 @@ def test_since_when_it_is_deprecated() -> None:
         ({"deprecated": {"1": {"link": "ftp://example.com"}}}, "deprecated.1.link", "not a link"),
         ({"deprecated": {"1": {"link": 'https://a/">; rel="x'}}}, "deprecated.1.link", "not a link"),
         ({"deprecated": {"1": {"link": "https://a/\r\nX: y"}}}, "deprecated.1.link", "not a link"),
-        ({"deprecated": {"1": {"link": "https://a/" + "x" * 2000}}}, "deprecated.1.link", "not a link"),
+        ({"deprecated": {"1": {"link": "https://a/" + "x" * 2000}}}, "deprecated.1.link", "at most 2000"),
         ({"deprecated": {"1": {"sunst": 1}}}, "deprecated.1.sunst", "did you mean sunset?"),
         ({"timeout": 10}, "timeout", "has no unit"),
         ({"timeout": "10"}, "timeout", "not a duration"),
-        ({"timeout": "0s"}, "timeout", "not between 1ms and 24h"),
-        ({"timeout": "25h"}, "timeout", "not between 1ms and 24h"),
-        ({"retry": {"attempts": 0}}, "retry", "number of attempts from 1 to 99"),
-        ({"retry": {"attempts": 100}}, "retry", "number of attempts from 1 to 99"),
-        ({"retry": {"delays": ["13d"]}}, "retry", "longer than 12 days"),
-        ({"retry": {"delays": ["1s"] * 99}}, "retry", "99 delays are more than the limit of 98"),
-        ({"retry": {"delay": ["1s"]}}, "retry", "give {attempts"),
-        ({"retry": {"delays": "1s"}}, "retry", "give {attempts"),
-        ({"backlogLimit": -1}, "backlogLimit", "not a whole number"),
-        ({"backlogLimit": "100"}, "backlogLimit", "not a whole number"),
-        ({"backlogLimit": True}, "backlogLimit", "not a whole number"),
+        ({"timeout": "0s"}, "timeout", "from 1ms to 24h"),
+        ({"timeout": "25h"}, "timeout", "from 1ms to 24h"),
+        ({"retry": {"attempts": 0}}, "retry.attempts", "greater than or equal to 1"),
+        ({"retry": "100:1s"}, "retry.attempts", "less than or equal to 99"),
+        ({"retry": "often"}, "retry", "neither 5:1s"),
+        ({"retry": True}, "retry.attempts", "give a whole number"),
+        ({"retry": {"delays": ["13d"]}}, "retry.delays.0", "from 0s to 12d"),
+        ({"retry": {"delays": ["1s"] * 99}}, "retry.delays", "at most 98 entries"),
+        ({"retry": {"delay": ["1s"]}}, "retry.delay", "did you mean delays?"),
+        ({"retry": {"delays": "1s"}}, "retry.delays", "give a list"),
+        ({"backlogLimit": -1}, "backlogLimit", "greater than or equal to 0"),
+        ({"backlogLimit": "100"}, "backlogLimit", "give a whole number"),
+        ({"backlogLimit": True}, "backlogLimit", "give a whole number"),
         ({"allow": "checkout"}, "allow", "give a list"),
-        ({"allow": ["Checkout", "dead"]}, "allow", "'Checkout' is not a service name"),
-        ({"allow": ["a"] * 1001}, "allow", "give a list of at most 1000"),
+        ({"allow": ["Checkout"]}, "allow.0", "'Checkout' is not a service name"),
+        ({"allow": ["a"] * 1001}, "allow", "at most 1000 entries"),
+        ({"scale": [1]}, "scale", "give a map"),
+        ({"scale": {"mni": 1}}, "scale.mni", "did you mean min?"),
+        ({"scale": {"max": 0}}, "scale.max", "greater than or equal to 1"),
+        ({"scale": {"max": True}}, "scale.max", "give a whole number"),
+        ({"scale": {"max": 10_001, "min": 30}}, "scale.max", "less than or equal to 10000"),
+        ({"scale": {"min": 21}}, "scale.min", "above max, which is 20"),
+        ({"scale": {"min": 3, "versions": {1: {"max": 2}}}}, "scale.versions.1.min", "3 is above max, which is 2"),
+        ({"scale": {"wait": "0.5ms"}}, "scale.wait", "from 1ms to 24h"),
+        ({"scale": {"quantile": 1}}, "scale.quantile", "less than 1"),
+        ({"scale": {"quantile": "0.9"}}, "scale.quantile", "give a number"),
+        ({"scale": {"versions": {"1": {"versions": {}}}}}, "scale.versions.1.versions", "no such key"),
     ],
 )
 def test_what_is_wrong(data: object, where: str, says: str) -> None:
     found = faults(data)
     assert list(found) == [where]
     assert says in found[where]
+    if not any(rule in says for rule in BEYOND_JSON_SCHEMA):
+        assert not SCHEMA.is_valid(json.loads(json.dumps(data)))
 
 
 def test_everything_that_is_wrong_is_said_at_once() -> None:
@@ -235,11 +256,63 @@ def test_everything_that_is_wrong_is_said_at_once() -> None:
         }
     )
     assert set(found) == {
-        *("weights.1", "weights.2", "mirror.to", "mirror.percent", "fallback", "whenAbsent", "tiemout", "allow"),
+        *("weights.1", "weights.2", "mirror.to", "mirror.percent", "fallback", "whenAbsent", "tiemout"),
+        *("allow.1", "allow.2"),
         *("deprecated.1.sunset", "deprecated.1.link", "deprecated.2.since"),
     }
-    assert "'Not Ok'" in found["allow"]
-    assert "reserved" in found["allow"]
+
+
+def test_percentage_must_be_finite() -> None:
+    assert list(faults({"mirror": {"to": 3, "percent": float("nan")}})) == ["mirror.percent"]
+
+
+def test_policy_of_another_service_is_rejected() -> None:
+    with pytest.raises(ValueError, match="another service than 'orders'"):
+        read(service="billing")
+
+
+@pytest.mark.parametrize(("unit", "limit"), [("ms", 86_400_000), ("s", 86_400), ("m", 1440), ("h", 24), ("d", 1)])
+def test_durations_are_accepted_exactly_up_to_the_limit(unit: str, limit: int) -> None:
+    for number in (limit, f"{limit}.0", f"{limit - 1}.999", limit // 2 + 1, limit // 10 + 1, "01"):
+        assert SCHEMA.is_valid({"timeout": f"{number}{unit}"})
+        assert read(timeout=f"{number}{unit}").timeout_ms
+    for number in (0, "0.0", f"{limit}.001", limit + 1, limit * 10):
+        assert not SCHEMA.is_valid({"timeout": f"{number}{unit}"})
+        assert list(faults({"timeout": f"{number}{unit}"})) == ["timeout"]
+
+
+def test_versions_inherit_the_scaling_targets_of_the_service() -> None:
+    scale = {"min": 1, "max": 30, "wait": "2500ms", "quantile": 0.99, "lead": "8s", "idle": "2m", "stabilization": "0s"}
+    scale["versions"] = {"1": {"max": 2, "min": 0}, "3": {"min": 25}}
+    policy = read(scale=scale)
+    assert policy.scale is not None
+    assert policy.scale.of(2) == ScalingPolicy(2.5, 0.99, 1, 30, 8.0, 120.0, 0.0)
+    assert policy.scale.of(1) == ScalingPolicy(2.5, 0.99, 0, 2, 8.0, 120.0, 0.0)
+    assert policy_as_json(policy)["scale"] == scale
+    assert decode_policy("orders", policy_as_json(policy)) == (policy, "")
+
+
+def test_scaling_numbers_may_be_text_in_options() -> None:
+    assert parse_text_settings({"max": "12", "quantile": "0.9"}) == ScalingPolicy(max=12, quantile=0.9)
+    with pytest.raises(ValueError, match="quantile: give a number"):
+        parse_text_settings({"quantile": "nan"})
+
+
+@pytest.mark.parametrize(
+    "corrupt",
+    [
+        {"weights": {"1": 0}},
+        {"weights": {"1": -1, "2": 5}},
+        {"mirror": {"to": "2", "percent": float("nan")}},
+        {"deprecated": {"1": {"since": "2027-01-01", "link": "https://a/\r\nX: y"}}},
+        {"fallback": "12", "whenAbsent": "fallback"},
+        {"timeout": "0s", "backlogLimit": True, "sticky": "header:\ud800"},
+        {"scale": {"min": 3, "max": 2}},
+        {"scale": {"wait": "0s"}},
+    ],
+)
+def test_decoder_skips_corrupt_keys(corrupt: dict[str, Any]) -> None:
+    assert decode_policy("orders", corrupt | {"allow": ["shop"]}) == (read(allow=["shop"]), "")
 
 
 def test_an_empty_allow_list_allows_nobody() -> None:
@@ -258,7 +331,7 @@ def test_an_empty_allow_list_allows_nobody() -> None:
     ],
 )
 def test_retries(value: object, retry: RetryPolicy) -> None:
-    assert parse_retry(value) == retry
+    assert read(retry=value).retry == parse_retry(value) == retry
 
 
 def test_versions_that_never_were_there_are_doubted() -> None:
@@ -296,6 +369,8 @@ def test_of_a_policy_that_a_later_release_wrote_all_holds_that_this_one_understa
     [
         ('{"allow": {"shop": "GET"}, "timeout": "3s", "quota.of": 1}', {"timeout": "3s"}),
         ('{"allow": [{"service": "shop"}], "whenAbsent": "fallback", "fallback": {"1": 90}}', {}),
+        ('{"allow": null}', {}),
+        ('{"allow": "shop"}', {}),
         ('["shop"]', {}),
         ("{", {}),
         ("[" * 50_000, {}),

@@ -1,14 +1,11 @@
 """Loads hand-written YAML files into pydantic models, and reports all faults at once, each with its path and line. Only
 programs with such a file import this module, because pydantic is slow to load."""
 
-from collections.abc import Iterator, Mapping
-from difflib import get_close_matches
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, TypeVar
 
-from pydantic import BaseModel, ConfigDict, ValidationError
-from pydantic.alias_generators import to_camel
-from pydantic_core import ErrorDetails
+from pydantic import BaseModel, ValidationError
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
@@ -18,12 +15,7 @@ from meshq.settings.values import BadSettings, SettingFault
 Location = tuple[str | int, ...]
 
 
-class StrictModel(BaseModel):
-    """A map of the file. Its keys are the names of the fields in camelCase, and no others."""
-
-    model_config = ConfigDict(
-        frozen=True, extra="forbid", alias_generator=to_camel, arbitrary_types_allowed=True, hide_input_in_errors=True
-    )
+_Model = TypeVar("_Model", bound=BaseModel)
 
 
 def text(value: Any) -> Any:
@@ -59,41 +51,19 @@ class Document:
     def fault(self, location: Location, message: str) -> SettingFault:
         return SettingFault(self._place(location), message, self.line(location))
 
-    def faults(
-        self,
-        error: ValidationError,
-        model: type[BaseModel],
-        base: Location = (),
-        shapes: Mapping[str, str] | None = None,
-    ) -> list[SettingFault]:
-        """The faults that `model` found in the value at `base`. `shapes`: key -> the message if its pattern does not
-        match."""
-        # If a value fits no member of a union, pydantic reports it once for each member.
-        first = {each["loc"]: each for each in reversed(error.errors())}
-        for place, each in list(first.items()):
-            if each["type"] == "too_short" and any(other[: len(place)] == place != other for other in first):
-                del first[place]  # the list is only "too short" because its items are wrong
-        return [self._fault(each, model, base, shapes or {}) for each in first.values()]
+    def validate(self, model: type[_Model], data: object, base: Location = ()) -> _Model:
+        """Validates `data`, which stands at `base` in the document. Raises BadSettings with every error."""
+        try:
+            return model.model_validate(data)
+        except ValidationError as invalid:
+            raise BadSettings(self.faults(invalid, base)) from None
 
-    def _fault(
-        self, error: ErrorDetails, model: type[BaseModel], base: Location, shapes: Mapping[str, str]
-    ) -> SettingFault:
-        inside = tuple(part for part in error["loc"] if part != "[key]")
-        location = (*base, *inside)
-        key = str(location[-1]) if location else ""
-        message, kind = error["msg"].removeprefix("Value error, "), error["type"]
-        if kind == "extra_forbidden":
-            known = [field.alias or name for name, field in _model_at(model, inside[:-1]).model_fields.items()]
-            message = f"no such key{did_you_mean(key, known)}"
-        elif kind == "string_pattern_mismatch":
-            message = shapes.get(key, message)
-        elif kind in ("greater_than_equal", "less_than_equal"):
-            message = message.replace("Input should be", "must be")
-        elif kind in ("literal_error", "enum"):
-            message = message.replace("Input should be", "give")
-        else:
-            message = _WORDS.get(kind, message)
-        return self.fault(location, message)
+    def faults(self, invalid: ValidationError, base: Location = ()) -> list[SettingFault]:
+        """The errors of the value at `base`, in the order of the file."""
+        errors = [
+            self.fault((*base, *error["loc"]), error["msg"].removeprefix("Value error, ")) for error in invalid.errors()
+        ]
+        return sorted(errors, key=lambda error: error.line or 0)
 
     def _place(self, location: Location) -> str:
         """`("apps", 0, "env", "LOG")` -> `apps[0] (orders).env.LOG`"""
@@ -138,46 +108,6 @@ def _parsed(text: str, keys: str) -> CommentedMap:
     if not isinstance(root, CommentedMap):
         raise BadSettings([SettingFault("", f"the file must hold a map with {keys}")])
     return root
-
-
-_WORDS = {
-    "missing": "is required",
-    "int_type": "give a whole number",
-    "int_parsing": "give a whole number",
-    "int_from_float": "give a whole number",
-    "bool_type": "give true or false",
-    "bool_parsing": "give true or false",
-    "string_type": "give text",
-    "string_too_short": "is empty",
-    "dict_type": "give a map",
-    "list_type": "give a list",
-    "tuple_type": "give a list",
-    "too_short": "is empty",
-    "model_type": "give a map",
-}
-
-
-def did_you_mean(key: str, known: list[str]) -> str:
-    by_lower = {name.lower(): name for name in known}
-    close = get_close_matches(key.lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.7)
-    return f"; did you mean {by_lower[close[0]]}?" if close else f"; choose from {', '.join(known)}"
-
-
-def _model_at(model: type[BaseModel], inside: Location) -> type[BaseModel]:
-    """The model for the map at `inside`, within `model`."""
-    for part in inside:
-        for name, field in model.model_fields.items():
-            if part == (field.alias or name):
-                model = next(models_in(field.annotation), model)
-    return model
-
-
-def models_in(annotation: Any) -> Iterator[type[BaseModel]]:
-    """The models of a field's type."""
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        yield annotation
-    for argument in get_args(annotation):
-        yield from models_in(argument)
 
 
 def _plain(node: Any) -> Any:

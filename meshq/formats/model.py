@@ -1,0 +1,92 @@
+"""The base class of the configuration models."""
+
+from difflib import get_close_matches
+from typing import Any, Self
+
+from pydantic import BaseModel, ConfigDict, ModelWrapValidatorHandler, ValidationError, model_validator
+from pydantic.alias_generators import to_camel
+from pydantic_core import ErrorDetails, InitErrorDetails, PydanticCustomError
+
+_STRUCTURE_MESSAGES = {
+    "missing": "is required",
+    "string_type": "give text",
+    "string_too_short": "is empty",
+    "too_short": "is empty",
+    "too_long": "give at most {max_length} entries, not {actual_length}",
+    "dict_type": "give a map",
+    "model_type": "give a map",
+    "model_attributes_type": "give a map",
+    "list_type": "give a list",
+    "tuple_type": "give a list",
+}
+"""By pydantic's error type. These omit the value, which may contain a password."""
+_VALUE_MESSAGES = {
+    "int_type": "give a whole number",
+    "int_parsing": "give a whole number",
+    "int_from_float": "give a whole number",
+    "float_type": "give a number",
+    "float_parsing": "give a number",
+    "finite_number": "give a number",
+    "bool_type": "give true or false",
+    "bool_parsing": "give true or false",
+    "greater_than": "must be greater than {gt:g}",
+    "greater_than_equal": "must be greater than or equal to {ge:.10g}",
+    "less_than": "must be less than {lt:g}",
+    "less_than_equal": "must be less than or equal to {le:.10g}",
+    "literal_error": "give {expected}",
+    "enum": "give {expected}",
+}
+
+
+class StrictModel(BaseModel):
+    # Keys are the field names in camelCase, and unknown keys are errors. Docstrings become descriptions in the JSON
+    # Schema, so they are written for users.
+
+    model_config = ConfigDict(
+        frozen=True,
+        extra="forbid",
+        alias_generator=to_camel,
+        allow_inf_nan=False,
+        arbitrary_types_allowed=True,
+        hide_input_in_errors=True,
+        use_attribute_docstrings=True,
+    )
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _reword_errors(cls, data: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+        """Rewords errors inside the model, so that files, the CLI and the control API all report the same text."""
+        try:
+            return validate(data)
+        except ValidationError as invalid:
+            keys = [field.alias or name for name, field in cls.model_fields.items()]
+            errors = invalid.errors()
+            # pydantic also reports a list as too short if its items are invalid.
+            parents = {error["loc"][:depth] for error in errors for depth in range(len(error["loc"]))}
+            reworded = [
+                InitErrorDetails(
+                    type=PydanticCustomError("invalid", _message(error, keys)),
+                    loc=tuple(part for part in error["loc"] if part != "[key]"),
+                    input=error["input"],
+                )
+                for error in errors
+                if error["type"] != "too_short" or error["loc"] not in parents
+            ]
+            raise ValidationError.from_exception_data(cls.__name__, reworded, hide_input=True) from None
+
+
+def _message(error: ErrorDetails, keys: list[str]) -> str:
+    kind, context = error["type"], error.get("ctx", {})
+    if kind in ("extra_forbidden", "invalid_key"):
+        return f"no such key{did_you_mean(str(error['loc'][-1]), keys)}"
+    if kind in _VALUE_MESSAGES:
+        return f"{_VALUE_MESSAGES[kind].format_map(context)} (given: {error['input']!r:.80})"
+    if kind in _STRUCTURE_MESSAGES:
+        return _STRUCTURE_MESSAGES[kind].format_map(context)
+    return error["msg"].removeprefix("Value error, ")
+
+
+def did_you_mean(key: str, known: list[str]) -> str:
+    by_lower = {name.lower(): name for name in known}
+    close = get_close_matches(key[:80].lower().replace("_", "").replace("-", ""), by_lower, n=1, cutoff=0.65)
+    return f"; did you mean {by_lower[close[0]]}?" if close else f"; choose from {', '.join(known)}"

@@ -1,0 +1,274 @@
+"""The route policy as users write it: the body of `PUT /v1/routes/<service>`, and the file of `meshq route set`.
+
+`RoutePolicy.to_policy` returns the `Policy` that the mesh applies. `core.policy_codec.policy_as_json` gives its
+normalised form, which the registry stores and the API returns."""
+
+import re
+from collections.abc import Collection
+from datetime import UTC, date, datetime
+from types import MappingProxyType
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
+
+from meshq.core import policy as core
+from meshq.core.http import HOP_BY_HOP
+from meshq.core.policy import MAX_BACKLOG, MAX_DELAYS, MAX_WEIGHT, Policy, WhenAbsent, default_when_absent
+from meshq.core.policy_codec import LINK_PATTERN, parse_moment_ms
+from meshq.formats.model import StrictModel
+from meshq.formats.scaling_policy import ServiceScaling
+from meshq.formats.types import (
+    MAX_VERSIONS,
+    ByMajor,
+    Major,
+    ServiceName,
+    duration,
+    duration_pattern,
+    integer,
+    matching,
+    unique_majors,
+    with_schema,
+)
+
+MAX_ALLOWED = 1000
+MAX_LINK = 2000
+
+_LOCAL_HEADERS = re.sub(
+    "[a-z]",
+    lambda letter: f"[{letter[0].upper()}{letter[0]}]",  # JSON Schema has no flag to ignore case
+    f"meshq-.*|{'|'.join(sorted(name.decode() for name in HOP_BY_HOP))}",
+)
+
+
+def _sticky_header(text: str) -> str:
+    name = text.removeprefix("header:").strip().lower()
+    if name == "meshq-key":
+        raise ValueError("calls with the same Meshq-Key go to the same version anyway: name a header of the app's own")
+    if re.fullmatch(_LOCAL_HEADERS, name):
+        raise ValueError(f"{name} does not cross the mesh: name a header of the app's own, such as X-User")
+    return name
+
+
+def _check_weights(weights: dict[int, int]) -> dict[int, int]:
+    if weights and not any(weights.values()):
+        raise ValueError("the weights add up to 0, so calls without a version would go nowhere: give a version a share")
+    return weights
+
+
+def _check_fallback(majors: list[int]) -> list[int]:
+    unique_majors(majors)
+    return majors
+
+
+def _moment_ms(value: Any) -> int:
+    if isinstance(value, datetime) and value.tzinfo is None:
+        value = value.replace(tzinfo=UTC)  # as YAML 1.1 specifies
+    return parse_moment_ms(value.isoformat() if isinstance(value, date) else str(value))
+
+
+def _expand_retry(value: Any) -> Any:
+    """Converts the short forms `5` and `5:1s,5s` to a map."""
+    if isinstance(value, str):
+        short = re.fullmatch(r"([1-9][0-9]{0,8})(?::(.*))?", value)
+        if short is None:
+            raise ValueError(f"{value[:40]!r} is neither 5:1s,5s,30s nor {{attempts: 5, delays: [1s, 5s, 30s]}}")
+        return {"attempts": int(short[1]), "delays": [] if short[2] is None else re.split(", ?", short[2])}
+    return {"attempts": value} if isinstance(value, int | float) else value
+
+
+_SINCE_1970 = "^(?:19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}"
+_TIME = r"[Tt ][0-9]{2}:[0-9]{2}:[0-5][0-9](?:\.[0-9]{1,9})?"
+Moment = Annotated[
+    int,
+    BeforeValidator(_moment_ms),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "string", "format": "date", "pattern": f"{_SINCE_1970}$"},
+                {"type": "string", "format": "date-time", "pattern": f"{_SINCE_1970}{_TIME}[Zz+-]"},
+            ]
+        }
+    ),
+]
+Weights = Annotated[
+    ByMajor[Annotated[int, integer(0, MAX_WEIGHT)]],
+    AfterValidator(_check_weights),
+    with_schema(**{"not": {"minProperties": 1, "additionalProperties": {"const": 0}}}),
+]
+Sticky = Annotated[
+    str,
+    matching(r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}", "of the form header:X-User"),
+    AfterValidator(_sticky_header),
+    with_schema(**{"not": {"pattern": f"^header: ?(?:{_LOCAL_HEADERS})$"}}),
+]
+Fallback = Annotated[
+    list[Major], Field(max_length=MAX_VERSIONS), AfterValidator(_check_fallback), with_schema(uniqueItems=True)
+]
+Attempts = Annotated[int, integer(1, MAX_DELAYS + 1)]
+_DELAY = duration_pattern("12d")
+ShortRetry = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY}(?:, ?{_DELAY})*)?$")]
+
+
+class Mirror(StrictModel):
+    """Traffic mirroring. Responses to mirrored requests are discarded."""
+
+    to: Major
+    """The major version that receives the copies."""
+    percent: Annotated[float, Field(strict=True, ge=0, le=100)]
+    """The percentage of calls that are copied."""
+
+
+class Deprecation(StrictModel):
+    """A deprecation notice, sent to callers in the Deprecation, Sunset and Link headers (RFC 9745, RFC 8594)."""
+
+    since: Moment | None = None
+    """When the version was deprecated. Default: when a policy first listed it."""
+    sunset: Moment | None = None
+    """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. Not before `since`."""
+    link: (
+        Annotated[str, Field(max_length=MAX_LINK), matching(LINK_PATTERN, "a link such as https://example.com/migrate")]
+        | None
+    ) = None
+    """The URL of a migration guide."""
+
+    @field_validator("sunset")
+    @classmethod
+    def _check_sunset(cls, sunset: int | None, info: ValidationInfo) -> int | None:
+        if sunset is not None and sunset < (info.data.get("since") or 0):
+            raise ValueError("comes before since: a version ends after it was deprecated (RFC 9745)")
+        return sunset
+
+    def to_deprecation(self, default_since_ms: int) -> core.Deprecation:
+        if self.sunset is not None:
+            default_since_ms = min(default_since_ms, self.sunset)
+        return core.Deprecation(default_since_ms if self.since is None else self.since, self.sunset, self.link or "")
+
+
+class Retry(StrictModel):
+    """Retries of durable calls."""
+
+    attempts: Attempts = core.RetryPolicy().attempts
+    """The total number of attempts."""
+    delays: list[Annotated[int, duration("12d")]] = Field(default_factory=list, max_length=MAX_DELAYS)
+    """The delay before each retry, up to 12d. The last one repeats. Default: `[1s, 5s, 30s, 2m]`."""
+
+    def to_retry(self) -> core.RetryPolicy:
+        return core.RetryPolicy(self.attempts, tuple(ms / 1000 for ms in self.delays) or core.RetryPolicy().delays)
+
+
+class RoutePolicy(StrictModel):
+    """The route policy of a service: which version gets which calls, and who may call. A null value counts as unset."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "if": {"properties": {"whenAbsent": {"const": "fallback"}}, "required": ["whenAbsent"]},
+            "then": {"properties": {"fallback": {"type": "array", "minItems": 1}}, "required": ["fallback"]},
+        }
+    )
+
+    service: ServiceName | None = None
+    """The name of the service. If given, it must be the service that the policy is set for."""
+    current: Major | None = None
+    """The major version for unversioned calls when there are no weights. Default: tracked by the registry."""
+    weights: Weights | None = None
+    """The traffic split for unversioned calls and events, by major version: `{"1": 90, "2": 10}`."""
+    sticky: Sticky | None = None
+    """`header:X-User` sends requests with the same value of that header to the same version."""
+    mirror: Mirror | None = None
+    """Sends copies of calls to another version: `{to: "3", percent: 5}`. The weights must not send every call there."""
+    fallback: Fallback | None = None
+    """The major versions to use, in order of preference, when the selected version has no ready instance."""
+    when_absent: WhenAbsent | None = None
+    """What to do when no instance is ready: queue the call (`wait`), use `fallback`, or `fail`. Default: `fallback` if
+    that list is set, otherwise `wait`."""
+    deprecated: ByMajor[Deprecation | None] | None = None
+    """The deprecated major versions: `{"1": {sunset: 2027-01-31}}`."""
+    timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """The timeout of calls that specify none, up to 24h."""
+    retry: (
+        Annotated[Retry, BeforeValidator(_expand_retry, json_schema_input_type=Retry | ShortRetry | Attempts)] | None
+    ) = None
+    """Retries of durable calls: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
+    backlog_limit: Annotated[int, integer(0, MAX_BACKLOG)] | None = None
+    """The most messages that may wait. Further calls are rejected with `overloaded`."""
+    allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED)] | None = None
+    """The services that may call this one. Default: all. An empty list allows none."""
+    scale: ServiceScaling | None = None
+    """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
+
+    # Field validators, unlike model validators, also run when another key is invalid. Invalid keys are not in the data.
+
+    @field_validator("mirror")
+    @classmethod
+    def _check_mirror(cls, mirror: Mirror | None, info: ValidationInfo) -> Mirror | None:
+        weighted = [major for major, weight in (info.data.get("weights") or {}).items() if weight]
+        if mirror is not None and weighted == [mirror.to]:
+            raise ValueError(f"the weights send every call to {mirror.to} already, so there is nothing to copy")
+        return mirror
+
+    @field_validator("when_absent")
+    @classmethod
+    def _check_when_absent(cls, when_absent: WhenAbsent | None, info: ValidationInfo) -> WhenAbsent | None:
+        if when_absent is WhenAbsent.FALLBACK and "fallback" in info.data and not info.data["fallback"]:
+            raise ValueError('fallback needs a list of versions, as in fallback: ["1"]')
+        return when_absent
+
+    def to_policy(self, service: str, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:
+        """Builds the policy that the mesh applies.
+
+        Args:
+            service: The service that the policy is set for.
+            now_ms: The current time in Unix milliseconds: the start of a new deprecation without `since`.
+            previous: The policy that this one replaces. Its deprecations keep their start.
+
+        Raises:
+            ValueError: The `service` key names another service.
+        """
+        if self.service not in (None, service):
+            raise ValueError(f"service: {self.service!r} is another service than {service!r}, which the policy is for")
+        since = {} if previous is None else {major: notice.since_ms for major, notice in previous.deprecated.items()}
+        deprecated = {
+            major: (notice or Deprecation()).to_deprecation(since.get(major, now_ms))
+            for major, notice in sorted((self.deprecated or {}).items())
+        }
+        return Policy(
+            service,
+            current=self.current,
+            weights=MappingProxyType(dict(sorted((self.weights or {}).items()))),
+            sticky=self.sticky or "",
+            mirror=None if self.mirror is None else core.Mirror(self.mirror.to, self.mirror.percent),
+            fallback=tuple(self.fallback or ()),
+            when_absent=self.when_absent or default_when_absent(self.fallback or ()),
+            deprecated=MappingProxyType(deprecated),
+            timeout_ms=self.timeout,
+            retry=None if self.retry is None else self.retry.to_retry(),
+            backlog_limit=self.backlog_limit,
+            allow=None if self.allow is None else frozenset(self.allow),
+            scale=None if self.scale is None else self.scale.to_scaling(),
+        )
+
+
+def doubts(policy: Policy, majors: Collection[int]) -> list[str]:
+    """Warnings about a valid policy: it names majors that the service (`majors`) never had, or a part of it has no
+    effect."""
+    named = [
+        ("current", [] if policy.current is None else [policy.current]),
+        ("weights", [major for major, weight in policy.weights.items() if weight]),
+        ("mirror.to", [policy.mirror.to] if policy.mirror is not None else []),
+        ("fallback", policy.fallback),
+        ("deprecated", policy.deprecated),
+    ]
+    there = ", ".join(f"v{major}" for major in sorted(majors)) or "no version yet"
+    found = [
+        f"{key}: no instance of {policy.service} ever served v{major} (it has {there})"
+        for key, wanted in named
+        for major in wanted
+        if major not in majors
+    ]
+    if policy.fallback and policy.when_absent is not WhenAbsent.FALLBACK:
+        found.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
+    if policy.sticky and not policy.weights:
+        found.append("sticky has no effect without weights")
+    if policy.current is not None and policy.weights:
+        found.append("weights turn current off (--unset weights removes them)")
+    return found

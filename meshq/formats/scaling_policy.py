@@ -1,0 +1,81 @@
+"""The scaling policy: the `scale` block of a route policy, and of an app in mesh.yaml."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from types import MappingProxyType
+from typing import Annotated, Any
+
+from pydantic import Field, ValidationError, ValidationInfo, field_validator
+
+from meshq.core.scaling.values import DEFAULT_MAX, DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
+from meshq.formats.model import StrictModel
+from meshq.formats.types import ByMajor, duration, integer
+
+_DEFAULTS = ScalingPolicy()
+_Period = Annotated[int, duration("24h")]
+
+
+class ScalingTargets(StrictModel):
+    """The autoscaling targets of one version of a service."""
+
+    wait: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """How long a message may wait before an instance takes it. Default: 10s."""
+    quantile: Annotated[float, Field(strict=True, gt=0, lt=1)] | None = None
+    """The fraction of messages that must be taken within `wait`: above 0 and below 1. Default: 0.95."""
+    max: Annotated[int, integer(1, MAX_REPLICAS)] | None = None
+    """The maximum number of replicas. Default: 20."""
+    min: Annotated[int, integer(0, MAX_REPLICAS)] | None = None
+    """The minimum number of replicas, at most `max`. Default: 0."""
+    lead: _Period | None = None
+    """The startup time of a replica, from the scale-up to its first message. Default: measured."""
+    idle: _Period | None = None
+    """The idle time before the last replica is removed. Default: 3m, or ten times the service time if that is
+    longer."""
+    stabilization: _Period | None = None
+    """How long fewer replicas must suffice before any are removed. Default: 5m, or twice `lead` if that is longer."""
+
+    @field_validator("min")
+    @classmethod
+    def _check_min(cls, minimum: int | None, info: ValidationInfo) -> int | None:
+        maximum = info.data.get("max", MAX_REPLICAS) or DEFAULT_MAX  # an invalid `max` is missing from the data
+        if minimum is not None and minimum > maximum:
+            raise ValueError(f"{minimum} is above max, which is {maximum}")
+        return minimum
+
+    def to_policy(self, defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
+        """Returns `defaults` with the keys that are set here replaced."""
+        values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
+        return replace(defaults, **values | {key: values[key] / 1000 for key in DURATIONS if key in values})
+
+
+class ServiceScaling(ScalingTargets):
+    """The autoscaling targets of a service."""
+
+    versions: ByMajor[ScalingTargets] | None = None
+    """Overrides for single major versions: `{"1": {max: 2}}`."""
+
+    @field_validator("versions", mode="before")
+    @classmethod
+    def _inherit_bounds(cls, versions: Any, info: ValidationInfo) -> Any:
+        """Copies `min` and `max` into each version, so that its own bound is checked against the inherited one."""
+        if not isinstance(versions, dict):
+            return versions
+        bounds = {"min": info.data.get("min"), "max": info.data.get("max", MAX_REPLICAS)}
+        return {
+            major: own | {key: bounds[key] for key in bounds if own.get(key) is None} if isinstance(own, dict) else own
+            for major, own in versions.items()
+        }
+
+    def to_scaling(self) -> Scaling:
+        defaults = self.to_policy()
+        versions = {major: own.to_policy(defaults) for major, own in sorted((self.versions or {}).items())}
+        return Scaling(defaults, MappingProxyType(versions))
+
+
+def parse_text_settings(settings: Mapping[str, str], defaults: ScalingPolicy = _DEFAULTS) -> ScalingPolicy:
+    """Applies settings whose numbers are text, as in options and trace files. Raises ValueError with every error."""
+    try:
+        targets = ScalingTargets.model_validate({"min": defaults.min, "max": defaults.max, **settings}, strict=False)
+    except ValidationError as invalid:
+        raise ValueError("; ".join(f"{error['loc'][0]}: {error['msg']}" for error in invalid.errors())) from None
+    return targets.to_policy(defaults)

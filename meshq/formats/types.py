@@ -1,0 +1,120 @@
+"""Value types that the configuration formats share. Each has a JSON Schema that describes what users write."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from typing import Annotated, Any, TypeVar
+
+from pydantic import AfterValidator, BeforeValidator, Field, GetPydanticSchema, Strict, WithJsonSchema
+
+from meshq.core import names
+from meshq.core.units import parse_duration_ms
+
+MAX_VERSIONS = 100
+"""The most major versions in one list or map."""
+
+_T = TypeVar("_T")
+
+
+def with_schema(**keywords: Any) -> GetPydanticSchema:
+    """Adds JSON Schema keywords to a type, for a rule that one of its validators enforces."""
+    return GetPydanticSchema(get_pydantic_json_schema=lambda schema, generate: generate(schema) | keywords)
+
+
+def matching(pattern: str, expected: str) -> GetPydanticSchema:
+    """Like `Field(pattern=...)`, but the error describes the `expected` text instead of quoting the pattern."""
+
+    def check(text: str) -> str:
+        if re.fullmatch(pattern, text, re.ASCII) is None:
+            raise ValueError(f"{text[:80]!r} is not {expected}")
+        return text
+
+    return GetPydanticSchema(
+        AfterValidator(check).__get_pydantic_core_schema__,
+        lambda schema, generate: generate(schema) | {"pattern": f"^(?:{pattern})$"},
+    )
+
+
+def _integral(value: Any) -> Any:
+    """JSON and JSON Schema do not distinguish 100.0 from 100."""
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
+    """A whole number within bounds. Booleans and text are errors."""
+    bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_integral)]
+    return GetPydanticSchema(lambda _, generate: generate(bounded))
+
+
+def _digits_up_to(limit: int) -> str:
+    """A pattern for the numbers from 0 to `limit`, without leading zeros."""
+    digits = str(limit)
+    options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
+    for index, digit in enumerate(digits):
+        lowest, remaining = int(index == 0), len(digits) - index - 1
+        highest = int(digit) - bool(remaining)
+        if lowest <= highest:
+            options.append(f"{digits[:index]}[{lowest}-{highest}]" + (f"[0-9]{{{remaining}}}" if remaining else ""))
+    return f"(?:{'|'.join(options)})"
+
+
+def duration_pattern(maximum: str) -> str:
+    """A pattern for the durations up to `maximum`, a whole number of days. JSON Schema has no other way to bound them."""
+    limits = {unit: parse_duration_ms(maximum) // parse_duration_ms(f"1{unit}") for unit in ("ms", "s", "m", "h", "d")}
+    options = (rf"(?:{_digits_up_to(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items())
+    return f"0{{0,2}}(?:{'|'.join(options)})"
+
+
+def duration(maximum: str, *, allow_zero: bool = True) -> GetPydanticSchema:
+    """Text such as `1.5s`, converted to milliseconds. `maximum` is a whole number of days, in any unit."""
+    pattern = duration_pattern(maximum)
+
+    def parse(value: Any) -> int:
+        if not isinstance(value, str):
+            raise ValueError(f"{value!r:.40} has no unit: write 10s or 500ms")  # noqa: TRY004 - as pydantic requires
+        milliseconds = parse_duration_ms(value)
+        if re.fullmatch(pattern, value) is None or not (milliseconds or allow_zero):
+            raise ValueError(f"{value[:40]!r} is not a duration from {'0s' if allow_zero else '1ms'} to {maximum}")
+        return milliseconds
+
+    schema: dict[str, Any] = {"type": "string", "pattern": f"^{pattern}$", "examples": ["500ms", "10s", "2m"]}
+    if not allow_zero:
+        schema["not"] = {"pattern": r"^[0.]+[a-z]|^0+\.[0-9]+ms"}
+    return GetPydanticSchema(BeforeValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
+
+
+def _major(value: Any) -> int:
+    return names.parse_major(str(_integral(value)))
+
+
+def unique_majors(majors: Iterable[Any]) -> None:
+    """Raises ValueError if a version occurs twice, as 1 and "1" do."""
+    for major, count in Counter(map(str, majors)).items():
+        if count > 1:
+            raise ValueError(f"version {major[:40]} is listed twice")
+
+
+def _unique_keys(value: Any) -> Any:
+    if isinstance(value, dict):
+        unique_majors(value)
+    return value
+
+
+_MAJOR_TEXT = {"type": "string", "pattern": f"^{_digits_up_to(names.MAX_MAJOR)}$"}
+Major = Annotated[
+    int,
+    BeforeValidator(_major),
+    WithJsonSchema({"anyOf": [{"type": "integer", "minimum": 0, "maximum": names.MAX_MAJOR}, _MAJOR_TEXT]}),
+]
+ByMajor = Annotated[
+    dict[Major, _T],
+    Field(max_length=MAX_VERSIONS),
+    BeforeValidator(_unique_keys),
+    with_schema(propertyNames={"pattern": _MAJOR_TEXT["pattern"]}),
+]
+ServiceName = Annotated[
+    str,
+    Strict(),
+    AfterValidator(names.check_service),
+    with_schema(pattern=f"^{names.SERVICE_PATTERN}$", **{"not": {"enum": sorted(names.RESERVED)}}),
+]
