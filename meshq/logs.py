@@ -15,7 +15,8 @@ def configure(level: str, form: str) -> None:
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     # pika logs every event of a connection as ERROR. Our adapter explains each once.
     logging.getLogger("pika").setLevel(logging.CRITICAL)
-    logging.getLogger("asyncio").setLevel(logging.WARNING)
+    for name in ("asyncio", "httpx2", "httpcore2"):  # the last two log every Kubernetes API request
+        logging.getLogger(name).setLevel(logging.WARNING)
 
 
 class JsonLines(logging.Formatter):

@@ -194,7 +194,7 @@ async def _run(listen: str, port: int, choice: SidecarChoice, files: Certificate
 
 
 async def _own_certificate(stack: AsyncExitStack) -> OwnCertificate:
-    """Imports the Kubernetes client lazily: the import takes a second and 40 MB."""
+    """Imports the Kubernetes client lazily, because a webhook that is given a certificate does not need it."""
     from meshq.adapters.kubernetes import FOLDER, Kubernetes, in_cluster
 
     try:

@@ -99,9 +99,7 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
 
 
 def kubernetes_of_pod(environment: Mapping[str, str]) -> "Kubernetes":
-    """Imports the adapter lazily: the import takes a second and 40 MB. Raises ClusterFault
-    outside a pod.
-    """
+    """Imports the adapter lazily, because most configurations do not need it. Raises ClusterFault outside a pod."""
     from meshq.adapters.kubernetes import Kubernetes, in_cluster
 
     return Kubernetes(in_cluster(environment))

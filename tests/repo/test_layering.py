@@ -51,7 +51,7 @@ OWNERS = {
     "dns": ("meshq.dns",),
     "grpc": ("meshq.adapters.keda_grpc",),
     "google.protobuf": ("meshq.adapters.keda_proto",),
-    "kubernetes": ("meshq.adapters.kubernetes",),
+    "httpx2": ("meshq.adapters.kubernetes",),
     "hpack": ("meshq.adapters.http.field_blocks",),
     "h11": ("meshq.sdk.transport", "meshq.adapters.http.asgi"),
     "uvicorn": ("meshq.adapters.http.asgi",),

@@ -250,7 +250,7 @@ def test_a_port_that_is_taken_is_named(replicas: SignalsReplicas, tmp_path: Path
 
 @pytest.mark.long  # starts a process for one error message
 def test_what_is_not_installed_is_named(replicas: SignalsReplicas, tmp_path: Path) -> None:
-    for missing, settings in (("grpc", {}), ("kubernetes", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1"})):
+    for missing, settings in (("grpc", {}), ("httpx2", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1"})):
         done = started(replicas, tmp_path, "--grpc-port=0", "--http-port=0", first=without(missing), **settings)
         assert done.returncode == 64
         assert done.stderr.splitlines()[-1] == f"meshq: {missing} is not installed: pip install 'meshq[signals]'"

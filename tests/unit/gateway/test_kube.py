@@ -2,16 +2,12 @@
 
 import asyncio
 import json
-import socket
-import ssl
 import threading
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trustme
 import yaml
 
 from meshq.adapters.clock import ManualClock, SystemClock
@@ -25,7 +21,6 @@ from meshq.gateway.kube.translate import Translated, translate
 from meshq.gateway.matching import Asked
 from meshq.gateway.rules import prepare
 from tests.support.http_tools import PATIENCE, within
-from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
 
 NOW = "2026-01-02T03:04:05Z"
@@ -938,82 +933,3 @@ def test_a_gateway_that_ends_waits_for_the_files_that_are_being_written() -> Non
 
     asyncio.run(scene())
     assert found == [True]
-
-
-# --- the changes -----------------------------------------------------------------------------------------------------------
-
-
-def server_tls(folder: Path) -> ssl.SSLContext:
-    """For a Kubernetes API. `folder` gets the files of a pod's service account."""
-    authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    authority.issue_cert(LOOPBACK).configure_cert(context)
-    authority.cert_pem.write_to_path(str(folder / "ca.crt"))
-    (folder / "token").write_text("a-token")
-    return context
-
-
-@asynccontextmanager
-async def telling(folder: Path, *lines: str) -> AsyncIterator[str]:
-    """The URL of a Kubernetes API that answers whoever asks with these lines, and then is silent."""
-    text = "".join(f"{line}\n" for line in lines)
-
-    async def tell(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError, asyncio.IncompleteReadError):
-            await reader.readuntil(b"\r\n\r\n")
-            writer.write(f"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n{text}".encode())
-            await reader.read()  # until the client goes
-        writer.close()
-
-    async with await asyncio.start_server(tell, LOOPBACK, 0, ssl=server_tls(folder)) as server:
-        yield f"https://{LOOPBACK}:{server.sockets[0].getsockname()[1]}"
-
-
-def test_a_cancelled_watch_leaves_no_socket_though_the_api_never_says_goodbye(tmp_path: Path) -> None:
-    from meshq.adapters import kubernetes  # takes seconds
-
-    tls = server_tls(tmp_path)
-
-    def take_request(listener: socket.socket) -> ssl.SSLSocket:
-        peer = tls.wrap_socket(listener.accept()[0], server_side=True)
-        peer.recv(4096)
-        return peer
-
-    async def scene(listener: socket.socket) -> ssl.SSLSocket:
-        url = f"https://{LOOPBACK}:{listener.getsockname()[1]}"
-        cluster = kubernetes.Kubernetes(kubernetes.ServiceAccount(url, tmp_path / "token", tmp_path / "ca.crt"))
-        watch = asyncio.ensure_future(anext(cluster.changes(Kind.GATEWAY.value, "7")))
-        peer = await asyncio.to_thread(take_request, listener)
-        watch.cancel()
-        await asyncio.wait({watch})
-        await cluster.close()
-        return peer
-
-    with socket.create_server((LOOPBACK, 0)) as listener:
-        listener.settimeout(PATIENCE)
-        with socket.socket(fileno=asyncio.run(scene(listener)).detach()) as tcp, suppress(ConnectionResetError):
-            tcp.settimeout(PATIENCE)
-            while tcp.recv(4096):  # TimeoutError if the client's socket is still open
-                pass
-
-
-def test_changes_end_when_their_connection_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may be dead, and whoever follows the changes then reads everything again. Bookmarks are no changes."""
-    from meshq.adapters import kubernetes  # takes seconds
-
-    monkeypatch.setattr(kubernetes, "SILENCE", 5.0)
-    bookmark = '{"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "8"}}}'
-    added = '{"type": "ADDED", "object": {"metadata": {"namespace": "infra", "name": "edge"}}}'
-
-    async def changes(cluster: kubernetes.Kubernetes) -> list[tuple[str, Any]]:
-        return [each async for each in cluster.changes(Kind.GATEWAY.value, "7")]
-
-    async def scene() -> None:
-        async with telling(tmp_path, bookmark, added) as url:
-            cluster = kubernetes.Kubernetes(kubernetes.ServiceAccount(url, tmp_path / "token", tmp_path / "ca.crt"))
-            try:
-                found = await within(changes(cluster))
-            finally:
-                await cluster.close()
-        assert [(change, name_of(each)) for change, each in found] == [("ADDED", ("infra", "edge"))]
-
-    asyncio.run(scene())

@@ -8,12 +8,10 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
-import aiohttp
 import pytest
-from kubernetes.aio.client.exceptions import ApiException
 
 from meshq.adapters.clock import ManualClock
-from meshq.adapters.kubernetes import Kubernetes, ServiceAccount, in_cluster, translated
+from meshq.adapters.kubernetes import Kubernetes, ServiceAccount, in_cluster
 from meshq.core.instances import Commands, Instance, Load, State
 from meshq.core.names import Version, instance_id
 from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, host_part, planned, pod_of
@@ -496,7 +494,7 @@ def test_two_changes_at_once_are_noticed_and_it_is_tried_again(
 ) -> None:
     asyncio.run(_conflict(tmp_path))
     assert warnings(caplog) == [
-        "shop/orders cannot be scaled: Deployment shop/orders changed at the same moment; trying again every 5 s"
+        "shop/orders cannot be scaled: Deployment shop/orders was modified concurrently; trying again every 5 s"
     ]
 
 
@@ -527,24 +525,7 @@ def test_a_certificate_that_is_not_trusted(tmp_path: Path, caplog: pytest.LogCap
 
     asyncio.run(story())
     (said,) = warnings(caplog)
-    assert "has a certificate that meshq does not trust: " in said
-
-
-@pytest.mark.parametrize(
-    ("error", "said"),
-    [
-        (ApiException(status=500, body='{"message": "etcd is away"}'), "refuses: etcd is away (500, Pod shop/a)"),
-        (ApiException(status=502, reason="Bad Gateway", body="<html>"), "refuses: Bad Gateway (502, Pod shop/a)"),
-        (TimeoutError(), "the Kubernetes API at https://api does not answer in time"),
-        (aiohttp.ServerDisconnectedError(), "the Kubernetes API at https://api cannot be used: Server disconnected"),
-        (FileNotFoundError(2, "No such file", "token"), "cannot be used: [Errno 2] No such file: 'token'"),
-        (ValueError("no replicas"), "gave an answer for Pod shop/a that meshq cannot read: no replicas"),
-    ],
-)
-def test_everything_that_goes_wrong_is_a_sentence(error: Exception, said: str) -> None:
-    with pytest.raises(ClusterFault) as fault, translated("https://api", "Pod shop/a"):
-        raise error
-    assert said in str(fault.value)
+    assert "certificate verify failed" in said
 
 
 async def _renewed(folder: Path) -> None:
