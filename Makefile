@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: test test-all unit contract contract-on e2e fault pythons chaos crashing hostile outage operations compat conformance migration
 .PHONY: bench bench-registry bench-signals bench-control bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
 .PHONY: definitions screenshots pages figures proto lock pin image release
-.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes
+.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-h2spec
 
 ##@ Development
 
@@ -204,8 +204,15 @@ need-servers: $(ready)
 need-test-tools: $(ready)
 	@$(prepare) servers $(test-tools)
 
-need-all-test-tools: $(ready)
+need-all-test-tools: $(ready) need-h2spec
 	@$(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
+
+need-h2spec:
+	@if command -v go >/dev/null; then $(MAKE) --silent build/h2spec; \
+	else echo "make: Go not found; the h2spec tests will be skipped"; fi
+
+build/h2spec: tests/h2spec/go.mod tests/h2spec/go.sum
+	@go build -C tests/h2spec -o $(CURDIR)/$@ github.com/summerwind/h2spec/cmd/h2spec && touch $@
 
 need-kubernetes: $(ready)  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)
 	@$(bin)/python -m tests.support.servers.kubernetes

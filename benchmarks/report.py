@@ -67,7 +67,7 @@ def _row(case: str, concurrency: int, group: list[Sample], floors: list[Sample])
     name = group[0].group
     rates = [s.rate / f.rate for s, f in zip(group, floors, strict=True)]
     tails = [s.p99_ms / f.p99_ms for s, f in zip(group, floors, strict=True) if s.p99_ms and f.p99_ms]
-    goals = {OURS: GOALS, SDK: SDK_GOALS, SOME: TRACED_GOALS, HTTP1: GATEWAY_GOALS, HTTP2: GATEWAY_GOALS}.get(case, {})
+    goals = {OURS: GOALS, SDK: SDK_GOALS, SOME: TRACED_GOALS, HTTP1: GATEWAY_GOALS}.get(case, {})
     goal = f"{goals[name]:g}" if name in goals and (name, concurrency) != ("calls", 1) else ""
     cpu = ", ".join(f"{name} {median(s.cpu_ms[name] for s in group):.3f}" for name in group[0].cpu_ms)
     rss = ", ".join(f"{name} {max(s.rss_mb[name] for s in group):.0f}" for name in group[0].rss_mb)

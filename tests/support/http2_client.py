@@ -4,10 +4,11 @@ from typing import Any
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection
-from h2.events import DataReceived, ResponseReceived, StreamEnded, StreamReset
+from h2.errors import ErrorCodes
+from h2.events import DataReceived, ResponseReceived, StreamEnded
 from h2.settings import SettingCodes, Settings
 
-from meshq.adapters.http.connection import HTTP2, Guest
+from meshq.adapters.http.connection import Guest
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import Limits
 from meshq.core.http import Headers
@@ -49,8 +50,9 @@ class Http2Client:
         self.h2.local_settings = Settings(client=True, initial_values={SettingCodes.INITIAL_WINDOW_SIZE: window})
         self.h2.initiate_connection()
         self._reads = reads
+        self._resets: list[tuple[int, int]] = []  # h2 reports none for closed streams
         self.connection.connection_made(self.transport)
-        self.connection.data_received(self.h2.data_to_send().removeprefix(HTTP2))
+        self.connection.data_received(self.h2.data_to_send())
         self.talk()
 
     def talk(self) -> None:
@@ -61,12 +63,14 @@ class Http2Client:
             self._hear()
 
     def _hear(self) -> None:
-        self.owner.turn()
+        self.owner.run_until_idle()
         written = bytes(self.transport.written)
         self.transport.written.clear()
         while written:
             size = 9 + int.from_bytes(written[:3], "big")
             one, written = written[:size], written[size:]
+            if one[3] == RST_STREAM:
+                self._resets.append((int.from_bytes(one[5:9], "big"), int.from_bytes(one[9:], "big")))
             if one[3] == GOAWAY:
                 self.goaways.append((int.from_bytes(one[9:13], "big"), int.from_bytes(one[13:17], "big")))
                 continue
@@ -126,11 +130,11 @@ class Http2Client:
         answer = self.answer(stream)
         return None if answer is None else answer.status
 
+    def is_rejected_as_malformed(self, stream: int) -> bool:
+        """Whether the server sent a 400 and then a stream error."""
+        return self.status(stream) == 400 and self.resets(stream) == [ErrorCodes.PROTOCOL_ERROR]
+
     def resets(self, stream: int) -> list[int]:
-        """The errors with which the server has reset it."""
+        """The error code of the server's first RST_STREAM frame for the stream, if there is one."""
         self.talk()
-        return [
-            int(event.error_code)
-            for event in self.events
-            if isinstance(event, StreamReset) and event.stream_id == stream
-        ]
+        return [error for stream_id, error in self._resets if stream_id == stream][:1]

@@ -207,11 +207,10 @@ class MemoryOwner:
     def soon(self, callback: Callable[[], None]) -> None:
         self._due.append(callback)
 
-    def turn(self) -> None:
-        """Run what an event loop would run in its next turn."""
-        due, self._due = self._due, []
-        for callback in due:
-            callback()
+    def run_until_idle(self) -> None:
+        """Run the scheduled callbacks, and those that they schedule."""
+        while self._due:
+            self._due.pop(0)()
 
     def opened(self, connection: Connection, client: str) -> None:
         pass

@@ -288,7 +288,9 @@ class Connection(HttpConnection):
         self._window += len(data)
         self._reader.feed(data)
         if self._http2 is not None:
-            begins = self._reader.begins(HTTP2)
+            # Over TLS only ALPN selects HTTP/2. In clear text the connection preface does (RFC 9113 section 3).
+            is_tls = self._transport.get_extra_info("ssl_object") is not None
+            begins = self._has_negotiated_http2 if is_tls else self._reader.begins(HTTP2)
             if begins:
                 self.hand_over(b"", self._http2(self._server, Guest(self._handler, self.client)))
             if begins is not False:
@@ -297,6 +299,11 @@ class Connection(HttpConnection):
         self.advance()
         if self._phase in (_HEAD, _BODY):
             acknowledge(self._transport)
+
+    @property
+    def _has_negotiated_http2(self) -> bool:
+        tls = self._transport.get_extra_info("ssl_object")
+        return tls is not None and tls.selected_alpn_protocol() == "h2"
 
     def eof_received(self) -> bool:
         self._eof = True
@@ -641,7 +648,10 @@ class Connection(HttpConnection):
         return self._reader.unread + self._reader.received + waits
 
     def refuse_entry(self, limit: int) -> None:
-        self._turn_away(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
+        if self._has_negotiated_http2:  # the client could not parse an HTTP/1.1 response
+            self.abort()
+        else:
+            self._turn_away(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
 
     def refuse_rest(self) -> None:
         self._turn_away(CROWDED.as_response())

@@ -211,11 +211,9 @@ class RequestReader:
         return self._whole(self._head, body)
 
     def begins(self, text: bytes) -> bool | None:
-        """Whether the unread bytes begin with `text`, which is then consumed. None if too few bytes have arrived to
-        tell."""
+        """Whether the unread bytes begin with `text`. None if too few bytes have arrived to tell."""
         begun = self._data[self._position : self._position + len(text)]
         if begun == text:
-            self._position += len(text)
             return True
         return None if text.startswith(begun) else False
 

@@ -21,16 +21,14 @@ CHUNKED = -1
 
 HEAD_END = b"\r\n\r\n"
 
-OF_HTTP1 = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
-"""Connection-specific fields, which HTTP/2 forbids (RFC 9113 section 8.2.2)."""
-
 _REQUEST_LINE = re.compile(rb"(" + TOKEN + rb") (" + VISIBLE + rb"+) HTTP/1\.([01])\r\n")
 _ANY_LINE = b"GET / HTTP/1.1\r\n"
 _VERSION = re.compile(rb"HTTP/[0-9]\.[0-9]")
 _PORT = re.compile(rb":[0-9]+\Z")
 _ABSOLUTE = re.compile(rb"(https?)://([^/?]+)(?:[/?].*)?", re.IGNORECASE)
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
-_NOT_IN_HTTP2 = OF_HTTP1 | {b"te"}
+# Connection-specific headers (RFC 9113 section 8.2.2).
+_NOT_IN_HTTP2 = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"te", b"transfer-encoding", b"upgrade"})
 _LOOKED_AT = frozenset({b"host", b"content-length", b"expect"})
 _SPACES = frozenset(b" \t")
 _TARGET = re.compile(VISIBLE + rb"+")
@@ -152,8 +150,7 @@ def parse_head(raw: bytes, limits: Limits) -> RequestHead:
 
 def parse_fields(fields: Headers, more: bool, limits: Limits) -> RequestHead:
     """Check the header of an HTTP/2 request (RFC 9113 section 8.3) by the rules of `parse_head`, and return it as an
-    HTTP/1.1 head.
-    `more`: a body follows. Raises MalformedRequest."""
+    HTTP/1.1 head. `more`: a body follows. Raises MalformedRequest."""
     pseudo, others, framing, size = _sort_fields(fields)
     method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
     scheme, authority = pseudo.get(b":scheme", b"").lower(), pseudo.get(b":authority")

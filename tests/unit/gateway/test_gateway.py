@@ -549,6 +549,17 @@ def test_clients_may_speak_http2(tmp_path: Path) -> None:
         assert answer.status_code == 200, answer.text
         return answer.http_version, answer.json()["fields"]
 
+    async def first_bytes(port: int, alpn: str, data: bytes) -> bytes:
+        context = ssl.create_default_context()
+        authority.configure_trust(context)
+        context.set_alpn_protocols([alpn])
+        reader, writer = await asyncio.open_connection(LOOPBACK, port, ssl=context)
+        writer.write(data)
+        try:
+            return await asyncio.wait_for(reader.readexactly(12), PATIENCE)
+        finally:
+            writer.transport.abort()
+
     async def scene() -> None:
         plain = free_port()
         text = f"""
@@ -563,6 +574,9 @@ routes: [{{rules: [{{backendRefs: [orders]}}]}}]
                 assert version == "HTTP/2"
                 assert (fields["host"], fields["meshq-caller"]) == ("shop.example", "gateway")
                 assert (fields["x-forwarded-proto"], fields["x-forwarded-for"]) == (proto, LOOPBACK)
+            # Over TLS, ALPN selects the protocol, whatever the client sends afterwards.
+            assert not (await first_bytes(world.port, "h2", b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")).startswith(b"HTTP")
+            assert await first_bytes(world.port, "http/1.1", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n") == b"HTTP/1.1 505"
             world.write(text.replace("key: tls.key}", "key: tls.key}, http2: false"))
 
             async def older() -> bool:

@@ -1,9 +1,10 @@
 """What must hold for any frames: the server never breaks, and keeps nothing of clients that are gone."""
 
+from h2.errors import ErrorCodes
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.adapters.http.connection import Guest
+from meshq.adapters.http.connection import HTTP2, Guest
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.core.http import HttpResponse
 from meshq.ports import Exchange
@@ -20,7 +21,7 @@ PAYLOADS = st.sampled_from(
 )  # fmt: skip
 FRAME = st.builds(
     frame,
-    st.integers(0, 11),
+    st.integers(0, 9) | st.integers(0, 17),
     PAYLOADS | st.binary(max_size=12),
     st.sampled_from([0, 1, 1, 3, 3, 5, 7, 2]),
     st.sampled_from([0, 1, 4, 5, 5, 8, 0x24, 0x25]),
@@ -45,7 +46,7 @@ def test_no_frames_break_the_server(steps: list[bytes | float]) -> None:
     owner, transport = MemoryOwner(), MemoryTransport()
     connection = Http2Connection(owner, Guest(handler))
     connection.connection_made(transport)
-    connection.data_received(frame(SETTINGS))
+    connection.data_received(HTTP2 + frame(SETTINGS))
     for step in steps:
         if isinstance(step, bytes):
             connection.data_received(step)
@@ -55,5 +56,7 @@ def test_no_frames_break_the_server(steps: list[bytes | float]) -> None:
     for exchange in held:
         exchange.respond(HttpResponse(200, [], bytes(100_000)))
     held.clear()
+    owner.run_until_idle()
     connection.connection_lost(None)
+    assert not transport.written.endswith(ErrorCodes.INTERNAL_ERROR.to_bytes(4, "big")), "the last frame is GOAWAY"
     assert owner.bodies.held == owner.unread.held == 0

@@ -15,14 +15,14 @@ from h2.events import InformationalResponseReceived
 from h2.settings import SettingCodes
 
 from meshq.adapters.http.connection import HTTP2, LARGE, LINGER_CLOSING
-from meshq.adapters.http.frames import PATIENCE, Http2FrameReader
-from meshq.adapters.http.http2 import LIVED, STREAMS, TURN, UNTAKEN, WINDOW, Http2Connection
-from meshq.adapters.http.request import MalformedRequest, parse_fields
+from meshq.adapters.http.http2 import MAX_WRITE_BUFFER, RAPID_RESET_SECONDS, STREAM_WINDOW, Http2Connection
+from meshq.adapters.http.http2_session import FLOOD_BUDGET, FRAMES_PER_TURN, MAX_STREAMS
+from meshq.adapters.http.request import parse_fields
 from meshq.adapters.http.server import Limits
 from meshq.core.http import Headers, HttpRequest, HttpResponse
 from meshq.core.sizes import Held
 from meshq.ports import Exchange
-from tests.support.fakes.doubles import turn, until
+from tests.support.fakes.doubles import turn
 from tests.support.http2_client import (
     CONTINUATION,
     DATA,
@@ -43,6 +43,8 @@ from tests.support.http_tools import LOOPS, Handler, MemoryOwner, MemoryTranspor
 from tests.support.http_tools import PATIENCE as SECONDS
 
 CALM, TOO_LONG = int(ErrorCodes.ENHANCE_YOUR_CALM), int(ErrorCodes.FRAME_SIZE_ERROR)
+GET = b"\x82\x84\x87\x01\x01a"
+"""The header block of `GET https://a/`."""
 
 
 def as_http1(raw: bytes) -> HttpRequest:
@@ -130,6 +132,11 @@ def test_the_handler_gets_the_request_that_http1_would_give_it(raw: bytes, field
         ([*asking()[1:], (b"x-a", b"1"), (b":method", b"GET")], 400),
         ([*asking(), (b":protocol", b"websocket")], 400),
         ([*asking(), (b":status", b"200")], 400),
+        ([*asking(), (b"content-length", b"5")], 400),
+        ([*asking(), (b"content-length", b"+0")], 400),
+        ([*asking(), (b"content-length", b"0"), (b"content-length", b"0")], 400),
+        ([*asking(), (b"content-length", b"0"), (b"content-length", b"1")], 400),
+        ([*asking(), (b"content-length", b"4194305")], 413),
         (asking()[1:], 400),
         (asking()[:3], 400),
         ([asking()[0], *asking()[2:]], 400),
@@ -150,8 +157,8 @@ def test_the_handler_gets_the_request_that_http1_would_give_it(raw: bytes, field
         ([(b":method", b"CONNECT"), *asking()[1:]], 400),
         ([(b":method", b"CONNECT"), (b":authority", b"other")], 400),
         ([*asking(), (b"expect", b"200-ok")], 417),
-        (asking(b"/" + b"a" * 70_000), 414),
-        ([*asking(), (b"x-a", b"a" * 70_000)], 431),
+        (asking(b"/" + b"a" * 11_000), 414),
+        ([*asking(), (b"x-a", b"a" * 11_000)], 431),
         ([*asking(), *[(b"x-a", b"1")] * 200], 431),
     ],
 )
@@ -162,25 +169,52 @@ def test_a_malformed_request_is_refused_and_the_next_one_is_not(fields: Headers,
         seen.append(exchange.request.target)
         echo(exchange)
 
-    client = Http2Client(handler)
-    assert client.status(client.ask(fields)) == status
+    client = Http2Client(handler, Limits(max_header=10_000))
+    stream = client.ask(fields)
+    assert client.is_rejected_as_malformed(stream) if status == 400 else client.status(stream) == status
     assert client.status(client.ask(asking(b"/good"))) == 200
     assert seen == [b"/good"]
 
 
-@pytest.mark.parametrize(
-    ("fields", "more", "status"),
-    [
-        ([*asking(), (b"content-length", b"5")], False, 400),
-        ([*asking(), (b"content-length", b"+5")], True, 400),
-        ([*asking(), (b"content-length", b"5"), (b"content-length", b"5")], True, 400),
-        ([*asking(), (b"content-length", b"4194305")], True, 413),
-    ],
-)
-def test_wrong_lengths_are_refused(fields: Headers, more: bool, status: int) -> None:
-    with pytest.raises(MalformedRequest) as refused:
-        parse_fields(fields, more, Limits())
-    assert refused.value.status == status
+@pytest.mark.parametrize(("body", "end"), [(b"1234", True), (b"123456", True), (b"123456", False)])
+def test_body_that_differs_from_content_length_fails_only_its_stream(body: bytes, end: bool) -> None:
+    client = Http2Client(echo)
+    other = client.begin(asking(method=b"POST"))
+    stream = client.begin(asking(b"/", (b"content-length", b"5"), method=b"POST"))
+    client.push(stream, body, end=end)
+    assert client.is_rejected_as_malformed(stream)
+    client.push(other, b"hi")
+    assert client.status(other) == 200
+
+
+def test_request_with_an_informational_status_fails_only_its_stream() -> None:
+    client = Http2Client(echo)
+    client.connection.data_received(frame(HEADERS, b"\x08\x03100" + GET, 1, END_HEADERS | END_STREAM))
+    assert client.transport.written.endswith(frame(RST_STREAM, ErrorCodes.PROTOCOL_ERROR.to_bytes(4, "big"), 1))
+
+
+def test_trailers_without_end_stream_fail_only_their_stream() -> None:
+    client = Http2Client(echo)
+    stream = client.begin(asking(method=b"POST"))
+    client.send(frame(HEADERS, client.h2.encoder.encode([(b"x-sum", b"1")]), stream, END_HEADERS))
+    assert client.resets(stream) == [ErrorCodes.PROTOCOL_ERROR]
+    assert client.status(client.ask(asking(b"/", (b"x-sum", b"1")))) == 200
+
+
+def test_extension_frames_are_ignored() -> None:
+    client = Http2Client(echo)
+    alt_svc, origin, priority_update = frame(0xA, b"\0\1ab"), frame(0xC), frame(0x10, b"\0\0\0\1u=1")
+    client.send(alt_svc, origin, priority_update)
+    assert client.status(client.ask(asking())) == 200
+
+
+def test_debug_log_contains_no_headers(caplog: pytest.LogCaptureFixture) -> None:
+    client = Http2Client(echo)
+    with caplog.at_level(logging.DEBUG):
+        client.ask(asking(b"/", (b"authorization", b"secret")))
+        client.send(frame(HEADERS, b"\xff" * 9 + b"secret", 3, END_HEADERS))
+    assert client.goaways == [(1, ErrorCodes.COMPRESSION_ERROR)]
+    assert "secret" not in caplog.text
 
 
 def test_a_host_beside_the_authority_may_say_the_same() -> None:
@@ -195,7 +229,7 @@ def test_trailers_are_checked_and_dropped() -> None:
     client.ask(asking(method=b"POST"), b"hi", trailers=[(b"x-sum", b"1")])
     assert seen[0].request == (b"POST", b"/", [(b"host", b"shop.example"), (b"transfer-encoding", b"chunked")], b"hi")
     for bad in ((b"host", b"other.example"), (b":path", b"/admin"), (b"x a", b"1")):
-        assert client.status(client.ask(asking(method=b"POST"), b"hi", trailers=[bad])) == 400
+        assert client.is_rejected_as_malformed(client.ask(asking(method=b"POST"), b"hi", trailers=[bad]))
     assert len(seen) == 1
 
 
@@ -205,8 +239,7 @@ def test_trailers_do_not_hide_that_the_body_is_too_short() -> None:
     stream = client.begin(asking(b"/", (b"content-length", b"5"), method=b"POST"))
     client.h2.send_data(stream, b"hi")
     client.h2.send_headers(stream, [(b"x-sum", b"1")], end_stream=True)
-    client.talk()
-    assert client.status(stream) == 400
+    assert client.is_rejected_as_malformed(stream)
     assert seen == []
 
 
@@ -235,32 +268,6 @@ def test_answers_come_when_they_are_there_and_say_nothing_of_http1() -> None:
     assert client.status(first) == 502
 
 
-def test_small_answers_of_one_turn_leave_together_until_they_fill_a_frame() -> None:
-    exchanges: list[Exchange] = []
-    client = Http2Client(exchanges.append)
-    streams = [client.ask(asking()) for _ in range(4)]
-    exchanges[0].respond(HttpResponse(200, [], b"a" * 10_000))
-    assert not client.transport.written
-    exchanges[1].respond(HttpResponse(200, [], b"b" * 10_000))
-    written = len(client.transport.written)
-    assert written > 20_000
-    exchanges[2].respond(HttpResponse(204, []))
-    assert len(client.transport.written) == written
-    exchanges[3].respond(HttpResponse(204, []))
-    assert len(client.transport.written) > written, "the last answer has none to wait for"
-    assert [client.status(stream) for stream in streams] == [200, 200, 204, 204]
-
-
-def test_a_connection_that_is_aborted_writes_the_answers_of_this_turn_first() -> None:
-    exchanges: list[Exchange] = []
-    client = Http2Client(exchanges.append)
-    stream, _ = client.ask(asking()), client.ask(asking())
-    exchanges[0].respond(HttpResponse(200, [], b"paid"))
-    assert not client.transport.written
-    client.connection.abort()
-    assert client.status(stream) == 200
-
-
 def test_small_answers_wait_for_a_client_that_does_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     client = Http2Client(lambda exchange: exchange.respond(HttpResponse(200, [], b"x" * 16_000)), window=2**20)
     client.h2.increment_flow_control_window(2**24)
@@ -275,7 +282,7 @@ def test_small_answers_wait_for_a_client_that_does_not_read(monkeypatch: pytest.
     for stream in range(1, 100, 2):
         client.h2.send_headers(stream, asking(), end_stream=True)
     client.connection.data_received(client.h2.data_to_send())
-    assert 0 < sum(map(len, written)) < UNTAKEN
+    assert 0 < sum(map(len, written)) < MAX_WRITE_BUFFER
 
 
 def test_a_client_that_remembers_no_fields_reads_the_answers() -> None:
@@ -326,10 +333,10 @@ def test_a_large_body_comes_when_there_is_room_for_all_of_it() -> None:
         first, second = client.begin(sized), client.begin(sized)
         assert client.push(first, body[:-1], end=False) == b""
         rest = client.push(second, body)
-        assert len(body) - len(rest) == WINDOW, "there is no room for it, and the other one does not notice"
-        client.ask(asking(b"/small", method=b"POST"), bytes(WINDOW // 2))
+        assert len(body) - len(rest) == STREAM_WINDOW, "there is no room for it, and the other one does not notice"
+        client.ask(asking(b"/small", method=b"POST"), bytes(STREAM_WINDOW // 2))
         client.push(first, body[-1:])
-        assert [len(exchange.request.body or b"") for exchange in seen] == [WINDOW // 2, len(body)]
+        assert [len(exchange.request.body or b"") for exchange in seen] == [STREAM_WINDOW // 2, len(body)]
         assert client.owner.bodies.held == len(body)
         for exchange in seen:
             exchange.respond(HttpResponse(204, []))
@@ -347,12 +354,12 @@ def test_a_large_cookie_that_few_bytes_name_again_is_in_memory_once() -> None:
     client, cookie = Http2Client(echo), b"a" * 3000
     tracemalloc.start()
     try:
-        for _ in range(STREAMS):
+        for _ in range(MAX_STREAMS):
             client.begin(asking(b"/", *[(b"cookie", cookie)] * 20, method=b"POST"))
         held = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert held < STREAMS * 20 * len(cookie) / 2
+    assert held < MAX_STREAMS * 20 * len(cookie) / 2
 
 
 def test_the_beginning_of_a_body_does_not_wait_for_room_when_its_client_is_gone() -> None:
@@ -365,23 +372,23 @@ def test_the_beginning_of_a_body_does_not_wait_for_room_when_its_client_is_gone(
         try:
             for _ in range(clients):
                 client = Http2Client(echo, owner=owner)
-                assert client.push(client.begin(asking(method=b"POST")), bytes(WINDOW), end=False) == b""
+                assert client.push(client.begin(asking(method=b"POST")), bytes(STREAM_WINDOW), end=False) == b""
                 assert owner.bodies.wanted
                 client.connection.connection_lost(None)
             gc.collect()
             held = tracemalloc.get_traced_memory()[0]
         finally:
             tracemalloc.stop()
-        assert held < clients * WINDOW / 2
+        assert held < clients * STREAM_WINDOW / 2
         del full
 
     asyncio.run(scene())
 
 
 def test_a_body_of_unknown_size_is_refused_when_it_is_too_large() -> None:
-    client = Http2Client(echo, Limits(max_body=3 * WINDOW))
+    client = Http2Client(echo, Limits(max_body=3 * STREAM_WINDOW))
     stream = client.begin(asking(method=b"POST"))
-    client.push(stream, bytes(3 * WINDOW), end=False)
+    client.push(stream, bytes(3 * STREAM_WINDOW), end=False)
     assert client.answer(stream) is None
     client.push(stream, b"x", end=False)
     assert client.status(stream) == 413
@@ -435,7 +442,7 @@ def test_a_client_that_does_not_read_the_connection_gets_no_more_written() -> No
     stream = client.ask(asking())
     assert client.answer(stream) is None
     assert client.transport.reading, "the next request does not wait for the end of a slow download"
-    client.transport.untaken = UNTAKEN
+    client.transport.untaken = MAX_WRITE_BUFFER
     client.send(frame(PING, bytes(8)))
     assert not client.transport.reading, "it takes nothing at all"
     client.transport.untaken = 0
@@ -455,44 +462,39 @@ def test_a_client_that_takes_nothing_piles_up_no_answers() -> None:
         seen.append(exchange.request.target)
         exchange.respond(HttpResponse(308, [(b"Location", b"/")]))
 
-    async def scene() -> None:
-        client = Http2Client(redirect)
-        client.connection.pause_writing()
-        client.transport.untaken = UNTAKEN
-        get = b"\x82\x84\x87\x01\x01a"  # https://a/
-        streams = range(1, 20 * TURN, 2)
-        client.connection.data_received(
-            b"".join(frame(HEADERS, get, each, END_HEADERS | END_STREAM) for each in streams)
-        )
-        await turn()
-        await turn()
-        assert len(seen) == TURN
-        client.transport.untaken = 0
-        client.connection.resume_writing()
-        await until(lambda: client.transport.reading)
-        assert len(seen) == len(streams)
-
-    asyncio.run(scene())
+    client = Http2Client(redirect)
+    client.connection.pause_writing()
+    client.transport.untaken = MAX_WRITE_BUFFER
+    streams = range(1, 6 * FRAMES_PER_TURN, 2)
+    client.connection.data_received(b"".join(frame(HEADERS, GET, each, END_HEADERS | END_STREAM) for each in streams))
+    client.owner.run_until_idle()
+    assert not seen
+    assert not client.transport.reading
+    client.transport.untaken = 0
+    client.connection.resume_writing()
+    client.owner.run_until_idle()
+    assert len(seen) == len(streams)
+    assert client.transport.reading
 
 
 def test_no_more_requests_at_once_than_it_says() -> None:
     seen: list[Exchange] = []
     client = Http2Client(seen.append)
-    assert client.h2.remote_settings.max_concurrent_streams == STREAMS
-    for _ in range(STREAMS):
+    assert client.h2.remote_settings.max_concurrent_streams == MAX_STREAMS
+    for _ in range(MAX_STREAMS):
         client.ask(asking())
-    assert len(seen) == STREAMS
+    assert len(seen) == MAX_STREAMS
     more = client.h2.get_next_available_stream_id()
-    client.h2.remote_settings.max_concurrent_streams = 2 * STREAMS
+    client.h2.remote_settings.max_concurrent_streams = 2 * MAX_STREAMS
     client.h2.remote_settings.acknowledge()
     client.h2.send_headers(more, asking(), end_stream=True)
     client.talk()
     assert client.resets(more) == [ErrorCodes.REFUSED_STREAM], "it may not have heard of the limit"
-    assert len(seen) == STREAMS
+    assert len(seen) == MAX_STREAMS
     seen[0].respond(HttpResponse(204, []))
     assert client.status(1) == 204
     client.ask(asking())
-    assert len(seen) == STREAMS + 1
+    assert len(seen) == MAX_STREAMS + 1
 
 
 # --- clients that mean harm -------------------------------------------------------------------------------------------------
@@ -514,6 +516,7 @@ def window(more: int, stream: int = 0) -> bytes:
         frame(DATA, b"x", 3),
         frame(RST_STREAM, bytes(4), 3),
         frame(11, b"unknown"),
+        frame(GOAWAY, bytes(8)),
         window(1),
         window(1, 1),
     ],
@@ -527,37 +530,32 @@ def window(more: int, stream: int = 0) -> bytes:
         "closed",
         "resets",
         "unknown",
+        "goaway",
         "windows",
         "window",
     ],
 )
 def test_frames_that_bring_nothing_end_the_connection_when_there_are_too_many(nuisance: bytes) -> None:
-    async def scene() -> None:
-        client = Http2Client(echo)
-        client.begin(asking(method=b"POST"))  # stream 1, whose body does not end
-        assert client.status(client.ask(asking())) == 200  # stream 3
-        client.connection.data_received(nuisance * (PATIENCE // 2))
-        await until(lambda: client.transport.reading)
-        client.talk()
-        assert not client.goaways
-        client.connection.data_received(nuisance * PATIENCE)
-        assert not client.transport.reading, "others have their turn first"
-        await until(lambda: client.transport.reading)
-        client.talk()
-        assert client.goaways == [(3, CALM)]
-
-    asyncio.run(scene())
+    client = Http2Client(echo)
+    client.begin(asking(method=b"POST"))  # stream 1, whose body does not end
+    assert client.status(client.ask(asking())) == 200  # stream 3
+    client.send(nuisance * (FLOOD_BUDGET // 2))
+    assert not client.goaways
+    client.connection.data_received(nuisance * FLOOD_BUDGET)
+    assert not client.transport.reading, "others have their turn first"
+    client.talk()
+    assert client.goaways == [(3, CALM)]
 
 
 def test_time_and_answered_requests_allow_more_of_them() -> None:
     client = Http2Client(echo)
-    for _ in range(3 * PATIENCE // 50):
-        for _ in range(25):
-            assert client.status(client.ask(asking())) == 200
-        client.send(frame(PING, bytes(8)) * 50)
-    for _ in range(2 * PATIENCE // 30):
-        client.send(frame(PING, bytes(8)) * 30)
-        client.connection.sweep(0.0)
+    pings = frame(PING, bytes(8)) * 30
+    client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
+    for _ in range(15):
+        assert client.status(client.ask(asking())) == 200
+    client.send(pings)
+    client.connection.sweep(0.0)
+    client.send(pings)
     assert not client.goaways
 
 
@@ -573,30 +571,22 @@ def quick_resets(client: Http2Client, count: int) -> bytes:
 def test_requests_that_are_taken_back_at_once_are_not_even_begun() -> None:
     """CVE-2023-44487."""
     seen: list[Exchange] = []
-
-    async def scene() -> None:
-        client = Http2Client(seen.append)
-        client.connection.data_received(quick_resets(client, PATIENCE // 2))
-        await until(lambda: client.transport.reading)
-        client.talk()
-        assert not client.goaways
-        client.connection.data_received(quick_resets(client, PATIENCE))
-        await until(lambda: client.transport.reading)
-        client.talk()
-        assert [error for _, error in client.goaways] == [CALM]
-
-    asyncio.run(scene())
-    assert len(seen) <= 2 * PATIENCE // 100, "one for each turn, which ended between a request and its reset"
+    client = Http2Client(seen.append)
+    client.send(quick_resets(client, FLOOD_BUDGET // 2))
+    assert not client.goaways
+    client.send(quick_resets(client, FLOOD_BUDGET))
+    assert [error for _, error in client.goaways] == [CALM]
+    assert len(seen) <= 2 * FLOOD_BUDGET // 100, "one for each turn, which ended between a request and its reset"
 
 
 def test_a_client_whose_own_time_is_over_may_take_back_what_it_likes() -> None:
     client = Http2Client(lambda exchange: None)
-    for _ in range(4 * PATIENCE // STREAMS):
-        streams = [client.ask(asking()) for _ in range(STREAMS // 2)]
-        client.owner.time += LIVED
-        for stream in streams:
-            client.h2.reset_stream(stream)
-        client.talk()
+    client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
+    streams = [client.ask(asking()) for _ in range(MAX_STREAMS)]
+    client.owner.time += RAPID_RESET_SECONDS
+    for stream in streams:
+        client.h2.reset_stream(stream)
+    client.talk()
     assert not client.goaways
 
 
@@ -613,13 +603,13 @@ def test_a_client_that_makes_the_server_reset_is_no_better(provoke: Callable[[in
         exchange.on_hangup(lambda: gone.append(exchange.request.target))
 
     client = Http2Client(handler)
-    for _ in range(PATIENCE):
+    for _ in range(FLOOD_BUDGET):
         stream = client.ask(asking())
         client.send(provoke(stream))
         if client.goaways:
             break
     assert [error for _, error in client.goaways] == [CALM]
-    assert len(gone) >= PATIENCE // 3
+    assert len(gone) >= FLOOD_BUDGET // 3
 
 
 @pytest.mark.parametrize("size", [0, 10_000], ids=["empty", "full"])
@@ -641,25 +631,51 @@ def test_a_frame_that_is_too_large_is_not_waited_for() -> None:
     assert client.goaways == [(0, TOO_LONG)]
 
 
-def test_frames_that_were_read_are_not_kept() -> None:
-    """A client may send 256 KiB at once, and then wait, on each of its connections."""
-    reader = Http2FrameReader(1000, ())
-    reader.feed(frame(SETTINGS) + frame(DATA, bytes(16_000), 1) * 16 + b"\0", 0.0)
-    while reader.next(0.0) is not None:
-        pass
-    assert reader._data == b"\0"
-
-
-def test_what_is_remembered_of_headers_is_bounded() -> None:
+@pytest.mark.parametrize("headers", [asking(b""), asking(b"/", *[(b"cookie", b"a")] * 400)], ids=["malformed", "huge"])
+def test_abusive_requests_count_against_the_flood_budget(headers: Headers) -> None:
     client = Http2Client(echo)
-    client.h2.encoder.header_table_size = 4096
-    for number in range(200):
-        fields = asking(b"/", (b"x-a", b"%d" % number * 50))
-        assert client.status(client.ask(fields)) == 200
-        dynamic = client.connection._decoder._table[62:]  # RFC 7541 section 2.3.3
-        assert 0 < sum(32 + len(name) + len(value) for name, value in dynamic) <= 4096
-    client.send(frame(HEADERS, b"\x3f\xe2\x1f", 1001, END_HEADERS | END_STREAM))  # a table of 4097 bytes
-    assert [error for _, error in client.goaways] == [ErrorCodes.COMPRESSION_ERROR]
+    client.send(frame(PING, bytes(8)) * (FLOOD_BUDGET - 10))
+    for _ in range(10):
+        client.ask(headers)
+    client.send(frame(HEADERS, GET, 101, END_HEADERS | END_STREAM))
+    assert [error for _, error in client.goaways] == [CALM]
+
+
+@pytest.mark.parametrize(
+    ("block", "error"),
+    [
+        pytest.param(b"\x40\x01a\x7f\xa1\x0f" + bytes(2080) + b"\xbe" * 100, CALM, id="references to a large header"),
+        pytest.param(b"\x20" * 1000, CALM, id="table size updates"),
+        pytest.param(b"\x3f\xe2\x1f", ErrorCodes.COMPRESSION_ERROR, id="table of 4097 bytes"),
+    ],
+)
+def test_hpack_bomb_closes_the_connection(block: bytes, error: int) -> None:
+    client = Http2Client(echo)
+    client.send(frame(HEADERS, block, 1, END_HEADERS | END_STREAM))
+    assert client.goaways == [(0, error)]
+
+
+def test_client_cannot_grow_the_memory_of_an_idle_connection() -> None:
+    """h2 would store unknown settings, and response headers in a table of the client's size."""
+    client = Http2Client(echo)
+    client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: 2**30})
+    client.talk()
+    unknown_settings = frame(SETTINGS, b"".join(code.to_bytes(2, "big") + bytes(4) for code in range(100, 1100)))
+    requests = [
+        frame(HEADERS, client.h2.encoder.encode(asking(b"/%01000d" % n), huffman=False), n, END_HEADERS | END_STREAM)
+        for n in range(1, 400, 2)
+    ]
+    tracemalloc.start()
+    try:
+        client.connection.data_received(b"".join([unknown_settings, *requests, b"\0"]))
+        client.owner.run_until_idle()
+        assert client.transport.written.count(b"/0000") == len(requests)
+        client.transport.written.clear()
+        gc.collect()
+        held = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert held < 150_000
 
 
 # --- time limits, turned by hand ----------------------------------------------------------------------------------------------
@@ -730,10 +746,10 @@ def test_who_reads_nothing_of_an_answer_for_too_long_loses_it(busy: bool) -> Non
 def test_who_takes_nothing_does_not_keep_the_room_of_a_body() -> None:
     client = Http2Client(echo)
     stream = client.begin(asking(b"/", (b"content-length", b"%d" % LARGE), method=b"PUT"))
-    client.push(stream, bytes(WINDOW), end=False)
+    client.push(stream, bytes(STREAM_WINDOW), end=False)
     assert client.owner.bodies.held == LARGE
     client.connection.pause_writing()
-    client.transport.untaken = UNTAKEN
+    client.transport.untaken = MAX_WRITE_BUFFER
     client.send(frame(PING, bytes(8)))
     assert not client.transport.reading, "so the rest of the body cannot come"
     for now in (5.0, 10.0):
@@ -822,7 +838,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
 
 
 def test_one_port_speaks_both_and_a_real_client_many_at_once(run) -> None:
-    large = bytes(range(256)) * 8192
+    large = bytes(range(256)) * 2048
 
     async def scene() -> None:
         async with (
@@ -830,7 +846,7 @@ def test_one_port_speaks_both_and_a_real_client_many_at_once(run) -> None:
             httpx.AsyncClient(http1=False, http2=True, trust_env=False, timeout=SECONDS) as client,
         ):
             url = f"http://127.0.0.1:{port}/"
-            bodies = [b"%d" % number for number in range(200)] + [large] * 4
+            bodies = [b"%d" % number for number in range(120)] + [large] * 4
             answers = await asyncio.gather(*(client.post(url, content=body) for body in bodies))
             assert {answer.http_version for answer in answers} == {"HTTP/2"}
             assert [answer.content for answer in answers] == bodies

@@ -1,0 +1,278 @@
+"""Adapts the h2 library to untrusted clients.
+
+h2 parses frames, and keeps the stream states and flow-control windows. It has no flood protection, buffers a frame
+before it checks its size, and closes the connection on some errors that concern only one stream. So the session passes
+it one frame at a time, after a look at the frame's header.
+
+Some frames advance no request: pings, settings, priorities, empty DATA, tiny window updates, and requests that the
+client resets immediately or makes the server reset (CVE-2019-9511 to 9518, CVE-2023-44487, CVE-2025-8671). Each
+connection has a budget of such frames, which refills with time and with each response."""
+
+import logging
+import re
+from collections.abc import Iterator
+from struct import Struct
+from typing import Any
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.events import DataReceived, Event, RemoteSettingsChanged, RequestReceived, StreamReset, TrailersReceived
+from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
+from h2.frame_buffer import FrameBuffer
+from h2.settings import SettingCodes, Settings
+from hpack import Decoder, Encoder, HeaderTuple, HPACKDecodingError, OversizedHeaderListError
+from hyperframe.frame import GoAwayFrame, RstStreamFrame
+
+from meshq.adapters.http.connection import HTTP2
+
+# At the debug level, hpack logs every header, including credentials.
+logging.getLogger("hpack").setLevel(logging.INFO)
+
+MAX_STREAMS = 100
+"""Concurrent requests per connection. RFC 9113 section 6.5.2 recommends no fewer."""
+CONNECTION_WINDOW = 1024 * 1024
+"""The connection's receive window, in bytes. It is always reopened, so that no body blocks another."""
+FRAMES_PER_TURN = 100
+"""Frames that a connection reads, and DATA frames that it writes, in one event-loop iteration."""
+FLOOD_BUDGET = 1000
+"""Frames that may advance no request. nghttp2 allows the same burst of resets."""
+
+_FRAME_HEADER = Struct(">IBI")  # length and type, flags, stream ID
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
+_END_STREAM, _END_HEADERS = 0x1, 0x4
+_KNOWN_SETTINGS = frozenset(SettingCodes)
+# A header block needs at most two (RFC 7541 section 4.2). hpack would process any number.
+_MANY_TABLE_SIZE_UPDATES = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
+# request.parse_fields checks requests by the rules of HTTP/1.1 as well, and fails only their own stream.
+_CONFIG = H2Configuration(
+    client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False, validate_outbound_headers=False
+)
+
+
+class _CompressionError(ProtocolError):
+    error_code = ErrorCodes.COMPRESSION_ERROR
+
+
+class _RequestDecoder(Decoder):
+    """Keeps decoded headers from h2, which closes the connection on a wrong Content-Length even without validation."""
+
+    headers: list[HeaderTuple]
+
+    def decode(self, data: bytes, raw: bool = False) -> list[HeaderTuple]:
+        if _MANY_TABLE_SIZE_UPDATES.match(data):
+            raise DenialOfServiceError("too many HPACK table size updates")
+        try:
+            self.headers = list(super().decode(data, raw))
+        except OversizedHeaderListError:
+            raise
+        except HPACKDecodingError:
+            raise _CompressionError("invalid HPACK data") from None  # hpack's message may contain credentials
+        return []
+
+
+class _ResponseEncoder(Encoder):
+    """Uses no dynamic table, whose size the client would choose, and no Huffman code, which takes quadratic time."""
+
+    header_table_size = 0  # replaces the property, through which h2 applies the client's setting
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.header_table.maxsize = 0
+        self.table_size_changes = [0]
+
+    def encode(self, headers: Any, huffman: bool = False) -> bytes:
+        return super().encode(headers, huffman=False)
+
+
+class Http2Session(H2Connection):
+    """The protocol state of one server connection, without I/O.
+
+    Use `feed`, `read_events` and `take_output` instead of `receive_data` and `data_to_send`.
+
+    Args:
+        max_header: The advertised limit of a request's headers, in bytes. Twice as much is a connection error.
+    """
+
+    MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
+
+    decoder: _RequestDecoder
+
+    def __init__(self, max_header: int) -> None:
+        super().__init__(_CONFIG)
+        self.encoder, self.decoder = _ResponseEncoder(), _RequestDecoder(2 * max_header)
+        limits = {SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS, SettingCodes.MAX_HEADER_LIST_SIZE: max_header}
+        self.local_settings = Settings(client=False, initial_values=limits)
+        self.initiate_connection()
+        # The caller refuses excess streams. h2 would close the connection, although the client may not know the limit.
+        del self.local_settings[SettingCodes.MAX_CONCURRENT_STREAMS]
+        self._reopen_window()
+        self.has_backlog = False
+        """Whether the input may contain more complete frames."""
+        self.incomplete_since = 0.0
+        """When the first byte of the incomplete frame or header block arrived."""
+        self._input = bytearray()
+        self._output = b""
+        self._awaits_preface = True
+        self._header_bytes = 0  # of the incomplete header block, which h2 buffers
+        self._budget = FLOOD_BUDGET
+        self._free_updates = 0  # WINDOW_UPDATE or PING frames that the client has earned by receiving data
+        self._last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID  # as announced in GOAWAY
+
+    def feed(self, data: bytes, now: float) -> None:
+        if not self.buffered_bytes:
+            self.incomplete_since = now
+        self._input += data
+        self.has_backlog = True
+
+    def read_events(self, now: float) -> Iterator[Event]:
+        """Process the frames of one event-loop iteration.
+
+        Raises:
+            ProtocolError: The client violated the protocol or a limit, and the connection must be closed.
+        """
+        work = 0
+        while work < FRAMES_PER_TURN:
+            if self._budget < 0:
+                raise DenialOfServiceError("too many frames advance no request")
+            header = self._peek() if self._read_preface() else None
+            if header is not None and header[0] > self.max_inbound_frame_size:
+                raise FrameTooLargeError(f"a frame is larger than {self.max_inbound_frame_size} bytes")
+            if header is None or len(self._input) < (size := _FRAME_HEADER.size + header[0]):
+                self.has_backlog = False
+                return
+            _, kind, flags, stream_id = header
+            frame = self._input[:size]
+            del self._input[:size]
+            yield from self._read_frame(frame, kind, flags, stream_id)
+            if not self._header_bytes:
+                self.incomplete_since = now
+            work += 1 + size // 128 if kind in (_HEADERS, _CONTINUATION) else 1  # HPACK decoding is slow
+
+    def _read_preface(self) -> bool:
+        """Return whether the connection preface is complete (RFC 9113 section 3.4)."""
+        if self._awaits_preface:
+            if not HTTP2.startswith(self._input[: len(HTTP2)]):
+                raise ProtocolError("invalid connection preface")
+            if len(self._input) < len(HTTP2) + _FRAME_HEADER.size:
+                return False
+            if self._input[len(HTTP2) + 3] != _SETTINGS:
+                raise ProtocolError("the first frame is not SETTINGS")
+            self.receive_data(HTTP2)
+            del self._input[: len(HTTP2)]
+            self._awaits_preface = False
+        return True
+
+    def _peek(self) -> tuple[int, int, int, int] | None:
+        """Return the payload length, type, flags and stream ID of the next frame, if its header has arrived."""
+        if self._awaits_preface or len(self._input) < _FRAME_HEADER.size:
+            return None
+        length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(self._input)
+        return length_and_type >> 8, length_and_type & 0xFF, flags, stream_id & self.HIGHEST_ALLOWED_STREAM_ID
+
+    def _read_frame(self, frame: bytearray, kind: int, flags: int, stream_id: int) -> Iterator[Event]:
+        size = self._header_bytes + len(frame)
+        if (kind == _CONTINUATION) != bool(self._header_bytes):
+            raise ProtocolError("a CONTINUATION frame is missing or unexpected")
+        if kind == _RST_STREAM and stream_id > self.highest_inbound_stream_id:
+            raise ProtocolError("RST_STREAM for an idle stream")
+        if kind in (_HEADERS, _CONTINUATION):
+            if size > max(self.decoder.max_header_list_size, self.max_inbound_frame_size):
+                raise DenialOfServiceError("a header block is too large")
+            self._header_bytes = 0 if flags & _END_HEADERS else size
+        if kind == _HEADERS and not flags & _END_STREAM and stream_id in self.streams and self.streams[stream_id].open:
+            # Trailers without END_STREAM are a stream error (RFC 9113 section 8.1), but h2 would close the connection.
+            self.send_stream_error(stream_id)
+            yield StreamReset(stream_id=stream_id, error_code=ErrorCodes.PROTOCOL_ERROR, remote_reset=False)
+        # After a client's GOAWAY, h2 would send no more responses. It raises KeyError for some extension frames, such
+        # as the PRIORITY_UPDATE of browsers.
+        is_ignored = kind > _CONTINUATION or (kind == _GOAWAY and not stream_id)
+        events = [] if is_ignored else self._pass_to_h2(frame)
+        if kind in (_WINDOW_UPDATE, _PING) and self._free_updates:
+            self._free_updates -= 1
+        elif not self._header_bytes and not (events and _concerns_request(events[0])):
+            self.charge(1 if kind == _DATA else 1 + size // 64)
+        if kind == _DATA:
+            self._reopen_window()
+        yield from events
+
+    def _pass_to_h2(self, frame: bytearray) -> list[Event]:
+        self._output += self.data_to_send()
+        try:
+            events = self.receive_data(frame)
+        except ProtocolError:
+            self.clear_outbound_data_buffer()  # h2's GOAWAY may name a later stream than an earlier GOAWAY did
+            raise
+        for event in events:
+            if isinstance(event, RequestReceived | TrailersReceived):
+                event.headers = list(self.decoder.headers)
+                self.charge(len(event.headers) // 128)  # a header may cost the client only one byte
+            elif isinstance(event, RemoteSettingsChanged):
+                for code in event.changed_settings.keys() - _KNOWN_SETTINGS:  # h2 would store up to 65,000 of them
+                    del self.remote_settings[code]
+        self.decoder.headers = []
+        return events
+
+    def _reopen_window(self) -> None:
+        used = CONNECTION_WINDOW - self.inbound_flow_control_window
+        if used >= CONNECTION_WINDOW // 4:
+            self.increment_flow_control_window(used)
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Received bytes that have not produced an event yet."""
+        return len(self._input) + self._header_bytes
+
+    @property
+    def awaits_header(self) -> bool:
+        """Whether a header block, or a frame other than DATA, is incomplete. It blocks all other input."""
+        header = self._peek()
+        return bool(self._header_bytes) or (bool(self._input) if header is None else header[1] != _DATA)
+
+    def partial_data_bytes(self, stream_id: int) -> int:
+        """Return the bytes received so far of the stream's incomplete DATA frame."""
+        header = self._peek()
+        return len(self._input) if header is not None and (header[1], header[3]) == (_DATA, stream_id) else 0
+
+    def discard_input(self) -> None:
+        self._input, self._header_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
+
+    def charge(self, frames: int = 1) -> None:
+        """Reduce the flood budget. Once it is used up, `read_events` raises."""
+        self._budget -= frames
+
+    def refill(self, frames: int) -> None:
+        self._budget = min(FLOOD_BUDGET, self._budget + frames)
+
+    def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
+        """Send one DATA frame, which earns the client a free window update for the stream and for the connection."""
+        self.send_data(stream_id, data, end_stream)
+        if len(data) >= 1024:  # otherwise the client could open its window byte by byte
+            self._free_updates += 2
+
+    def send_stream_error(self, stream_id: int) -> None:
+        """Send PROTOCOL_ERROR, even if a complete response has closed the stream.
+
+        Clients then ignore the frame (RFC 7540 section 5.1) and show the response, but would discard a partial one.
+        """
+        if self.streams[stream_id].open:
+            self.reset_stream(stream_id, ErrorCodes.PROTOCOL_ERROR)
+        else:
+            self._output += self.data_to_send() + RstStreamFrame(stream_id, ErrorCodes.PROTOCOL_ERROR).serialize()
+
+    def send_goaway(self, code: int) -> None:
+        """Send GOAWAY. Unlike `close_connection`, this lets open streams finish."""
+        self._last_stream_id = min(self._last_stream_id, self.highest_inbound_stream_id)
+        frame = GoAwayFrame(last_stream_id=self._last_stream_id, error_code=code)
+        self._output += self.data_to_send() + frame.serialize()
+
+    def take_output(self) -> bytes:
+        output, self._output = self._output + self.data_to_send(), b""
+        return output
+
+
+def _concerns_request(event: Event) -> bool:
+    """Whether the event advances or ends a request. The caller charges for resets, by the stream's age."""
+    if isinstance(event, DataReceived):
+        return bool(event.data or event.stream_ended)
+    return isinstance(event, RequestReceived | TrailersReceived | StreamReset)
