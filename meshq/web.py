@@ -14,7 +14,7 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq import __version__
-from meshq.core.errors import Code, Problem, Refused
+from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import HttpResponse, method_not_allowed, no_such_path, problem
 
 MAX_REPORTED_ERRORS = 20
@@ -45,6 +45,16 @@ def create_app(title: str, **options: Any) -> FastAPI:
     app.exception_handler(RequestValidationError)(_validation_error)
     app.exception_handler(Exception)(_internal_error)
     return app
+
+
+async def allow_anonymous() -> None:
+    """The dependency of a router whose endpoints need no credentials."""
+
+
+async def deny_by_default(request: Request) -> None:
+    """An application's dependency: rejects requests to endpoints whose router does not have `allow_anonymous`."""
+    if not any(each.dependency is allow_anonymous for each in request.scope["route"].dependencies):
+        raise refuse(Code.DENIED, "this endpoint has no authorisation rule")
 
 
 def to_response(response: HttpResponse) -> Response:

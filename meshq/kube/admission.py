@@ -4,51 +4,68 @@ import json
 import re
 from base64 import b64encode
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Literal
+
+from pydantic import BaseModel, Field, field_validator
 
 from meshq.kube.pod import PREFIX, NotInjected, SidecarChoice, Workload, inject, is_disabled, is_injected
 
-VERSION = "admission.k8s.io/v1"
+
+class AdmissionRequest(BaseModel):
+    uid: str
+    pod: dict[str, Any] = Field(alias="object")
+    """Not a model, because the patch must preserve fields that meshq does not know."""
+
+    @field_validator("pod")
+    @classmethod
+    def _check_kind(cls, pod: dict[str, Any]) -> dict[str, Any]:
+        if pod.get("kind") != "Pod":
+            raise ValueError("must be a Pod")
+        return pod
 
 
-class NotAReview(ValueError):
-    """The message says what was expected."""
+class ReviewRequest(BaseModel):
+    """The fields of the API server's AdmissionReview that meshq uses."""
+
+    apiVersion: Literal["admission.k8s.io/v1"]
+    request: AdmissionRequest
 
 
-def answer(body: bytes, choice: SidecarChoice) -> dict[str, Any]:
-    """The AdmissionReview to send back. Raises NotAReview."""
-    try:
-        review = json.loads(body)
-        request = review["request"]
-        uid, pod = request["uid"], request["object"]
-        if review["apiVersion"] != VERSION or pod["kind"] != "Pod":
-            raise ValueError
-    except (ValueError, LookupError, TypeError) as error:
-        raise NotAReview(
-            f"this is for the Kubernetes API server, which sends an AdmissionReview of {VERSION} with a Pod"
-        ) from error
-    return {"apiVersion": VERSION, "kind": "AdmissionReview", "response": {"uid": uid, **_decide(pod, choice)}}
+class Rejection(BaseModel):
+    code: int = 422
+    message: str
 
 
-def _decide(pod: dict[str, Any], choice: SidecarChoice) -> dict[str, Any]:
+class AdmissionResponse(BaseModel):
+    uid: str
+    allowed: bool = True
+    status: Rejection | None = None
+    patchType: Literal["JSONPatch"] | None = None
+    patch: str | None = None
+    warnings: list[str] | None = None
+
+
+class ReviewResponse(BaseModel):
+    apiVersion: str = "admission.k8s.io/v1"
+    kind: str = "AdmissionReview"
+    response: AdmissionResponse
+
+
+def admit(request: AdmissionRequest, choice: SidecarChoice) -> AdmissionResponse:
+    """Add a sidecar to the pod. If that is impossible, reject the pod only if it has meshq labels or annotations."""
+    uid, pod = request.uid, request.pod
     if is_injected(pod) or is_disabled(pod):
-        return {"allowed": True}
+        return AdmissionResponse(uid=uid)
     try:
-        made = inject(pod, workload(pod), choice)
-    except NotInjected as refused:
+        injected = inject(pod, workload(pod), choice)
+    except NotInjected as error:
         if _speaks_of_mesh(pod["metadata"]):
-            return {
-                "allowed": False,
-                "status": {"code": 422, "message": f"meshq cannot give this pod a sidecar: {refused}"},
-            }
-        return {"allowed": True, "warnings": [f"meshq: no sidecar: {refused}"]}
-    patch = json.dumps(list(changes(pod, made.template))).encode()
-    return {
-        "allowed": True,
-        "patchType": "JSONPatch",
-        "patch": b64encode(patch).decode(),
-        "warnings": [f"meshq: {warning}" for warning in made.warnings],
-    }
+            status = Rejection(message=f"meshq cannot give this pod a sidecar: {error}")
+            return AdmissionResponse(uid=uid, allowed=False, status=status)
+        return AdmissionResponse(uid=uid, warnings=[f"meshq: no sidecar: {error}"])
+    patch = json.dumps(list(changes(pod, injected.template))).encode()
+    warnings = [f"meshq: {warning}" for warning in injected.warnings]
+    return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
 
 
 def _speaks_of_mesh(metadata: dict[str, Any]) -> bool:

@@ -13,17 +13,21 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import uvloop
+from fastapi import APIRouter, Depends, FastAPI, Request, Response
+from fastapi.responses import PlainTextResponse
+from pydantic import ValidationError
 
-from meshq import logs
+from meshq import logs, web
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.server import Limits, Server
+from meshq.adapters.http.asgi import AsgiServer, Limits
 from meshq.adapters.tls import server_context
-from meshq.core.http import HttpRequest, HttpResponse, as_json, no_such_path, plain_text, problem
+from meshq.core.http import problem
 from meshq.core.scaling.deployment import ClusterFault
-from meshq.kube import admission, certificates
+from meshq.kube import certificates
+from meshq.kube.admission import ReviewRequest, ReviewResponse, admit
 from meshq.kube.certificates import Issued, Pem
 from meshq.kube.pod import SidecarChoice
-from meshq.ports import Clock, Exchange
+from meshq.ports import Clock
 from meshq.settings import BadSettings, SettingFault
 from meshq.settings.ignored import log_warnings, unused_variables
 from meshq.settings.rules import read_values
@@ -35,7 +39,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PATH = b"/inject"
 NAME = "meshq-webhook"
 """The name of the webhook's Service, Secret and MutatingWebhookConfiguration."""
 LOOK = 10.0
@@ -47,6 +50,7 @@ IDLE = 150.0
 request could be in flight.
 """
 LAST_ANSWERS = 5.0
+NOT_A_REVIEW = "this is for the Kubernetes API server, which sends an AdmissionReview of admission.k8s.io/v1 with a Pod"
 
 Source = Callable[[], Awaitable[Pem]]
 """Returns the current certificate. Raises ClusterFault or OSError, whose message says what to do."""
@@ -90,15 +94,42 @@ class CertificateFiles:
         return Pem(self.cert.read_bytes(), self.key.read_bytes())
 
 
+def create_app(choice: SidecarChoice) -> FastAPI:
+    """Create the application. It has no OpenAPI document, because Kubernetes defines the API and is its only client."""
+    app = web.create_app("meshq webhook", dependencies=[Depends(web.deny_by_default)])
+    # The API server sends no credentials by default. A review changes nothing and reveals no secrets.
+    router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
+
+    # GET is routed so that a manual check gets NOT_A_REVIEW.
+    @router.api_route(
+        "/inject", methods=["GET", "POST"], response_model=ReviewResponse, response_model_exclude_none=True
+    )
+    async def inject(request: Request) -> ReviewResponse | Response:
+        try:
+            # As a body parameter, it would be rejected unless its Content-Type is JSON.
+            review = ReviewRequest.model_validate_json(await request.body())
+        except ValidationError:
+            return web.to_response(problem(400, "Bad request", NOT_A_REVIEW))
+        return ReviewResponse(response=admit(review.request, choice))
+
+    @router.get("/livez", response_class=PlainTextResponse)
+    @router.get("/readyz", response_class=PlainTextResponse)
+    async def health() -> str:
+        return "ok\n"
+
+    app.include_router(router)
+    return app
+
+
 class Webhook:
     """One replica. Polls `source` for the certificate; a new certificate does not close open connections."""
 
     def __init__(self, source: Source, choice: SidecarChoice) -> None:
         self._source = source
-        self._choice = choice
+        self._app = create_app(choice)
         self._shown: Pem | None = None
         self._tls = server_context()
-        self._server = Server(Limits(idle_timeout=IDLE))
+        self._server = AsgiServer(Limits(idle_timeout=IDLE))
         self._tasks = Tasks()
         self._ready = asyncio.Event()
 
@@ -106,7 +137,7 @@ class Webhook:
         """Waits for a certificate, then listens. Returns the port. Raises OSError."""
         self._tasks.start(self._renew(), "renew the certificate")
         await self._ready.wait()
-        return await self._server.listen(listen, port, self._handle, self._tls)
+        return await self._server.listen(listen, port, self._app, self._tls)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -136,20 +167,6 @@ class Webhook:
                 logger.exception("the webhook's certificate could not be looked at; trying again")
             await asyncio.sleep(pause)
             pause = min(2 * pause, LOOK)
-
-    def _handle(self, exchange: Exchange) -> None:
-        exchange.respond(self._answer(exchange.request))
-
-    def _answer(self, request: HttpRequest) -> HttpResponse:
-        path = request.target.partition(b"?")[0]
-        if path in (b"/livez", b"/readyz"):
-            return plain_text(b"ok\n")
-        if path != PATH:
-            return no_such_path("here are /inject, /livez and /readyz")
-        try:
-            return as_json(admission.answer(request.body or b"", self._choice))
-        except admission.NotAReview as error:
-            return problem(400, "Bad request", str(error))
 
 
 def _load(context: ssl.SSLContext, pem: Pem) -> None:

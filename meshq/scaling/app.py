@@ -19,7 +19,7 @@ from meshq.adapters import choose
 from meshq.adapters.amqp.management import RabbitStats
 from meshq.adapters.amqp.prometheus import RabbitPrometheus
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.server import Server
+from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.adapters.tls import ServerFiles, load_server_files
@@ -30,7 +30,7 @@ from meshq.ports import Clock
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment, parse_targets
 from meshq.scaling.external_metrics import why_not_served
 from meshq.scaling.figures import GAUGES, LABELS, rows
-from meshq.scaling.http import HttpApi
+from meshq.scaling.http import create_app
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.sampler import Leading, ListQueues, Sampler
 from meshq.settings import BadSettings, SettingFault, noting, servers
@@ -166,18 +166,18 @@ class SignalsServer:
         sampler = self._sampler
         metrics = SignalMetrics(GAUGES, LABELS, lambda: rows(sampler), lambda: sampler.leading, __version__)
         sampler.on_look(metrics.pass_took)
-        api = HttpApi(sampler, metrics.render, CONTENT_TYPE)
-        keda, http = KedaServer(KedaScaler(sampler)), Server()
+        app = create_app(sampler, metrics.render, CONTENT_TYPE)
+        keda, http = KedaServer(KedaScaler(sampler)), AsgiServer()
         self._stack.push_async_callback(keda.close)
         self._stack.push_async_callback(http.close, LAST_ANSWERS)
         with _binding("--grpc-port", ports.grpc):
             grpc_port = await keda.start(listen, ports.grpc, self._tls)
         with _binding("--http-port", ports.http):
-            http_port = await http.listen(listen, ports.http, api.handle)
+            http_port = await http.listen(listen, ports.http, app)
         if self._tls is None or not await self._is_ours():
             return SignalsPorts(grpc_port, http_port, 0)
         with _binding("--https-port", ports.https):
-            https = await http.listen(listen, ports.https, api.handle, self._tls.context)
+            https = await http.listen(listen, ports.https, app, self._tls.context)
         return SignalsPorts(grpc_port, http_port, https)
 
     async def _direct(self) -> DirectScaler | None:

@@ -12,23 +12,28 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
-from urllib.parse import parse_qs, unquote
+from typing import Annotated, Any, Literal, NamedTuple
 
-from meshq.core.http import READS, HttpRequest, HttpResponse, as_json
+from fastapi import APIRouter, Depends, FastAPI, Query, Request, Response
+from fastapi.responses import JSONResponse
+from pydantic import Field
+from starlette.exceptions import HTTPException
+
+from meshq import web
 from meshq.core.names import BadName, check_service, parse_major, parse_topic, topic
 from meshq.scaling.figures import LABELS, Signals, labels, values, why_unknown
 from meshq.scaling.first_start import needs_first_start
+from meshq.scaling.models import CamelCaseModel
 
 GROUP = "external.metrics.k8s.io"
 VERSION = "v1beta1"
 GROUP_VERSION = f"{GROUP}/{VERSION}"
-PATHS = ("/apis", "/openapi")
-"""The paths that a kube-apiserver asks for."""
 
 _BASE = f"/apis/{GROUP_VERSION}"
-_NAMESPACES = f"{_BASE}/namespaces/"
 _KIND = "ExternalMetricValueList"
+_KUBERNETES_PATH = re.compile(r"/(apis|openapi)(/|\Z)")
+"""The paths that a kube-apiserver requests."""
+_REASONS = {400: "BadRequest", 404: "NotFound", 405: "MethodNotAllowed", 503: "ServiceUnavailable"}
 
 METRICS = {
     "meshq-desired-replicas": "desired_replicas",
@@ -39,57 +44,106 @@ METRICS = {
 """External metric -> the gauge with the same figure."""
 
 
-def is_ours(path: str) -> bool:
-    return any(path == base or path.startswith(f"{base}/") for base in PATHS)
+class ExternalMetricValue(CamelCaseModel):
+    metric_name: str
+    metric_labels: dict[str, str]
+    timestamp: datetime
+    window: int = 0
+    value: str = Field(description="A Kubernetes quantity, such as `12500m`.")
 
 
-def answer(signals: Signals, request: HttpRequest) -> HttpResponse:
-    path, _, query = request.target.decode("latin-1").partition("?")
-    path = path.rstrip("/")
-    if request.method not in READS:
-        return _status(405, "MethodNotAllowed", "metrics are only read")
-    if path in _DISCOVERY:
-        return as_json(_DISCOVERY[path])
-    namespace, _, metric = path.removeprefix(_NAMESPACES).partition("/")
-    if not path.startswith(_NAMESPACES) or not namespace or not metric:
-        return _status(404, "NotFound", "this path does not exist")
-    return _values(signals, unquote(metric), query)
+class ExternalMetricValueList(CamelCaseModel):
+    kind: str = _KIND
+    api_version: str = GROUP_VERSION
+    metadata: dict[str, str] = Field(default_factory=dict)
+    items: list[ExternalMetricValue]
 
 
-def _values(signals: Signals, metric: str, query: str) -> HttpResponse:
+class Status(CamelCaseModel):
+    """A Kubernetes API error."""
+
+    kind: Literal["Status"] = "Status"
+    api_version: Literal["v1"] = "v1"
+    metadata: dict[str, str] = Field(default_factory=dict)
+    status: Literal["Failure"] = "Failure"
+    message: str
+    reason: str
+    code: int
+    details: dict[str, str] | None = None
+
+
+class StatusError(Exception):
+    """The client gets `status` as the response."""
+
+    def __init__(self, code: int, message: str, details: dict[str, str] | None = None) -> None:
+        super().__init__(message)
+        self.status = Status(message=message, reason=_REASONS[code], code=code, details=details)
+
+
+def add_routes(app: FastAPI, signals: Signals) -> None:
+    """Add the API to `app`. Errors on its paths are Status objects instead of problem+json."""
+    # Client certificates are checked in the TLS handshake, if MESHQ_SIGNALS_CLIENT_CA is set.
+    router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
+
+    async def discover(request: Request) -> dict[str, Any]:
+        return _DISCOVERY[request.scope["route"].path.rstrip("/")]
+
+    for path in _DISCOVERY:  # Kubernetes clients differ in whether they append a slash
+        router.get(path, include_in_schema=False)(discover)
+        router.get(f"{path}/", include_in_schema=False)(discover)
+
+    @router.get(_BASE + "/namespaces/{namespace}/{metric:path}", responses={"default": {"model": Status}})
+    async def get_external_metric(
+        namespace: str, metric: str, selector: Annotated[str, Query(alias="labelSelector")] = ""
+    ) -> ExternalMetricValueList:
+        """One value for each major version that matches the selector, in any namespace. 503 if one is unknown."""
+        return ExternalMetricValueList(items=metric_values(signals, metric.rstrip("/"), selector))
+
+    app.include_router(router)
+    problem_handler: Any = app.exception_handlers[HTTPException]
+
+    @app.exception_handler(StatusError)
+    async def status_handler(_: Request, error: StatusError) -> Response:
+        headers = {"Allow": "GET, HEAD"} if error.status.code == 405 else None
+        return JSONResponse(error.status.model_dump(exclude_none=True), error.status.code, headers)
+
+    @app.exception_handler(HTTPException)
+    async def no_route_handler(request: Request, error: HTTPException) -> Any:
+        if not _KUBERNETES_PATH.match(request.scope["path"]):
+            return await problem_handler(request, error)
+        if request.method == "GET":
+            return await status_handler(request, StatusError(404, "this path does not exist"))
+        return await status_handler(request, StatusError(405, "metrics are only read"))
+
+
+def metric_values(signals: Signals, metric: str, label_selector: str) -> list[ExternalMetricValue]:
+    """Return the metric of every topic that matches the selector. Raises StatusError."""
     if metric not in METRICS:
-        return _status(
-            404, "NotFound", f"{metric[:100]!r} is not a metric of meshq; choose from {', '.join(METRICS)}", metric
-        )
+        details = {"name": metric[:100], "group": GROUP, "kind": "externalmetrics"}
+        raise StatusError(404, f"{metric[:100]!r} is not a metric of meshq; choose from {', '.join(METRICS)}", details)
     try:
-        selector = parse_label_selector(parse_qs(query).get("labelSelector", [""])[-1])
+        selector = parse_label_selector(label_selector)
     except ValueError as error:
-        return _status(400, "BadRequest", f"labelSelector: {error}")
-    found = [signal for signal in signals.all() if matches(selector, dict(zip(LABELS, labels(signal), strict=True)))]
+        raise StatusError(400, f"labelSelector: {error}") from error
     items = []
-    if not found and METRICS[metric] == "desired_replicas":
+    for signal in signals.all():
+        metric_labels = dict(zip(LABELS, labels(signal), strict=True))
+        if matches(selector, metric_labels):
+            value = values(signal).get(METRICS[metric])
+            if value is None:
+                raise StatusError(503, f"{metric} is unknown for {why_unknown(signals, signal)}")
+            items.append(_item(metric, metric_labels, datetime.fromtimestamp(signal.at_ms // 1000, UTC), value))
+    if not items and METRICS[metric] == "desired_replicas":
         required = _required_labels(selector)
         if (name := _topic_of(required)) and needs_first_start(signals, name):
-            items.append(_item(metric, required, datetime.now(UTC), 1))
-    if not found and not items and signals.fault:
-        return _status(503, "ServiceUnavailable", signals.fault)
-    for signal in found:
-        figure = values(signal).get(METRICS[metric])
-        if figure is None:
-            return _status(503, "ServiceUnavailable", f"{metric} is unknown for {why_unknown(signals, signal)}")
-        at = datetime.fromtimestamp(signal.at_ms // 1000, UTC)
-        items.append(_item(metric, dict(zip(LABELS, labels(signal), strict=True)), at, figure))
-    return as_json({"kind": _KIND, "apiVersion": GROUP_VERSION, "metadata": {}, "items": items})
+            items.append(_item(metric, required, datetime.now(UTC).replace(microsecond=0), 1))
+    if not items and signals.fault:
+        raise StatusError(503, signals.fault)
+    return items
 
 
-def _item(metric: str, metric_labels: Mapping[str, str], at: datetime, value: float) -> dict[str, Any]:
-    return {
-        "metricName": metric,
-        "metricLabels": metric_labels,
-        "timestamp": at.strftime("%Y-%m-%dT%H:%M:%SZ"),
-        "window": 0,
-        "value": quantity(value),
-    }
+def _item(metric: str, metric_labels: dict[str, str], at: datetime, value: float) -> ExternalMetricValue:
+    return ExternalMetricValue(metric_name=metric, metric_labels=metric_labels, timestamp=at, value=quantity(value))
 
 
 def _required_labels(selector: Sequence["Requirement"]) -> dict[str, str]:
@@ -117,24 +171,6 @@ def quantity(value: float) -> str:
     """A Kubernetes quantity, rounded up to thousandths: 12.5 -> `12500m`, 3.0 -> `3`."""
     thousandths = math.ceil(round(value * 1000, 6))
     return f"{thousandths}m" if thousandths % 1000 else str(thousandths // 1000)
-
-
-def _status(code: int, reason: str, message: str, metric: str = "") -> HttpResponse:
-    body: dict[str, Any] = {
-        "kind": "Status",
-        "apiVersion": "v1",
-        "metadata": {},
-        "status": "Failure",
-        "message": message,
-        "reason": reason,
-        "code": code,
-    }
-    if metric:
-        body["details"] = {"name": metric[:100], "group": GROUP, "kind": "externalmetrics"}
-    response = as_json(body, code)
-    if code == 405:
-        response.headers.append((b"Allow", b"GET, HEAD"))
-    return response
 
 
 _VERSIONED = {"groupVersion": GROUP_VERSION, "version": VERSION}

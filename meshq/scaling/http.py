@@ -1,75 +1,69 @@
-"""The HTTP side of `meshq signals` (port 3592), read-only. Keys are in camelCase. Unknown values are None, never 0."""
+"""The read-only HTTP API of `meshq signals`. The HTTP port and the HTTPS port serve the same application."""
 
-import json
 from collections.abc import Callable
-from urllib.parse import unquote
+from typing import Any
 
-from meshq.core.errors import Code, Problem
-from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path, plain_text
-from meshq.ports import Exchange
+from fastapi import APIRouter, Depends, FastAPI, Response
+from fastapi.responses import PlainTextResponse
+from pydantic import BaseModel, Field
+
+from meshq import web
+from meshq.core.errors import Code, refuse
 from meshq.scaling import external_metrics
 from meshq.scaling.figures import Signals, why_missing
-from meshq.scaling.models import explain, status
-
-SCALE = "/v1/scale"
-HERE = "here are /v1/scale, /v1/scale/<service>, /metrics, /livez, /readyz and /apis/external.metrics.k8s.io/v1beta1"
+from meshq.scaling.models import ScaleExplanation, ScaleStatus, explain, status
 
 
-class HttpApi:
-    def __init__(self, signals: Signals, metrics: Callable[[], bytes], metrics_type: str) -> None:
-        self._signals = signals
-        self._metrics = metrics
-        self._metrics_type = metrics_type.encode()
-        self._was_ready = False
+class Readiness(BaseModel):
+    ready: bool
+    checks: dict[str, str]
+    leading: bool | None = Field(description="Whether this replica holds the leader's lease.")
+    leader: str | None
 
-    def handle(self, exchange: Exchange) -> None:
-        exchange.respond(self._answer(exchange.request))
 
-    def _answer(self, request: HttpRequest) -> HttpResponse:
-        path = request.target.decode("latin-1").partition("?")[0]
-        if external_metrics.is_ours(path):
-            return external_metrics.answer(self._signals, request)
-        answer = self._found(path)
-        if answer is None:
-            return no_such_path(HERE)
-        if request.method not in READS:
-            return method_not_allowed(b"GET, HEAD", "read-only")
-        return answer()
+def create_app(signals: Signals, render_metrics: Callable[[], bytes], metrics_type: str) -> FastAPI:
+    """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_type`."""
+    app = web.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(web.deny_by_default)])
+    router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
+    errors: dict[int | str, Any] = {"default": {"description": "An error", "content": {"application/problem+json": {}}}}
+    is_ready = False
 
-    def _found(self, path: str) -> Callable[[], HttpResponse] | None:
-        if path.startswith(f"{SCALE}/"):
-            return lambda: self._service(unquote(path.removeprefix(f"{SCALE}/")))
-        return {
-            SCALE: self._scale,
-            "/metrics": lambda: HttpResponse(200, [(b"Content-Type", self._metrics_type)], self._metrics()),
-            "/livez": lambda: plain_text(b"ok\n"),
-            "/readyz": self._readyz,
-        }.get(path)
+    @router.get("/v1/scale", responses=errors)
+    async def list_decisions() -> list[ScaleStatus]:
+        """The desired replica count of every major version. 503 if there are no statistics yet."""
+        latest = signals.all()
+        if not latest and signals.fault:
+            raise refuse(Code.UNAVAILABLE, signals.fault)
+        return [status(signal) for signal in latest]
 
-    def _scale(self) -> HttpResponse:
-        found = self._signals.all()
-        if not found and self._signals.fault:
-            return Problem(Code.UNAVAILABLE, self._signals.fault).as_response()
-        return as_json([status(signal).model_dump() for signal in found])
+    @router.get("/v1/scale/{service:path}", responses=errors)
+    async def explain_decisions(service: str) -> list[ScaleExplanation]:
+        """The decision for each major version of a service, with its inputs. 404 if the service is unknown."""
+        latest = signals.of_service(service)
+        if not latest:
+            code = Code.UNAVAILABLE if signals.fault else Code.UNKNOWN_SERVICE
+            raise refuse(code, why_missing(signals, service[:60], None))
+        return [explain(signal) for signal in latest]
 
-    def _service(self, service: str) -> HttpResponse:
-        found = self._signals.of_service(service)
-        if not found:
-            code = Code.UNAVAILABLE if self._signals.fault else Code.UNKNOWN_SERVICE
-            return Problem(code, why_missing(self._signals, service[:60], None)).as_response()
-        return as_json([explain(signal).model_dump() for signal in found])
+    @router.get("/metrics", response_class=PlainTextResponse)
+    async def metrics() -> Response:
+        """The decisions as Prometheus gauges."""
+        return Response(render_metrics(), media_type=metrics_type)
 
-    def _readyz(self) -> HttpResponse:
-        """Stays ready once it has had figures. A server without figures is better than none: an APIService without a
-        server also blocks the deletion of namespaces.
-        """
-        fault = self._signals.fault
-        self._was_ready = self._was_ready or not fault or bool(self._signals.all())
-        body = {
-            "ready": self._was_ready,
-            "checks": {"figures": fault or "ok"},
-            "leading": self._signals.leading,
-            "leader": self._signals.leader or None,
-        }
-        data = json.dumps(body, indent=1).encode() + b"\n"
-        return HttpResponse(200 if self._was_ready else 503, [(b"Content-Type", b"application/json")], data)
+    @router.get("/livez", response_class=PlainTextResponse)
+    async def liveness() -> str:
+        return "ok\n"
+
+    @router.get("/readyz", responses={503: {"model": Readiness}})
+    async def readiness(response: Response) -> Readiness:
+        """503 until the first statistics arrive, and 200 from then on."""
+        # Readiness is never withdrawn, because an APIService without endpoints blocks the deletion of namespaces.
+        nonlocal is_ready
+        is_ready = is_ready or not signals.fault or bool(signals.all())
+        response.status_code = 200 if is_ready else 503
+        checks = {"figures": signals.fault or "ok"}
+        return Readiness(ready=is_ready, checks=checks, leading=signals.leading, leader=signals.leader or None)
+
+    app.include_router(router)
+    external_metrics.add_routes(app, signals)
+    return app

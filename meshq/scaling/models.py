@@ -13,12 +13,7 @@ from meshq.scaling.figures import ARRIVAL_RATE, OLDEST_AGE, SERVICE_SECONDS, Sig
 
 
 class CamelCaseModel(BaseModel):
-    model_config = ConfigDict(
-        alias_generator=to_camel,
-        validate_by_name=True,
-        serialize_by_alias=True,
-        json_schema_serialization_defaults_required=True,
-    )
+    model_config = ConfigDict(alias_generator=to_camel, validate_by_name=True, serialize_by_alias=True)
 
 
 class _Topic(CamelCaseModel):
@@ -44,7 +39,7 @@ class ScaleStatus(_Decision, _Topic):
 
 
 class PastDecision(_Decision):
-    at: str
+    at: str | None
 
 
 class ScaleCounts(CamelCaseModel):
@@ -67,7 +62,7 @@ class ScaleExplanation(ScaleStatus):
     policy: dict[str, str | int | float]
     counts: ScaleCounts
     terms: dict[str, int | float | None]
-    decided_at: str
+    decided_at: str | None
     counted_at: str | None = Field(description="The time of the broker's statistics.")
     reported_at: str | None = Field(description="The time of the oldest instance report.")
     past: list[PastDecision] = Field(description="Recent decisions in which `replicas` or `desired` changed.")

@@ -49,7 +49,7 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
         "meshq.scaling.app.RabbitStats": mock.management,
         "meshq.scaling.app.RabbitPrometheus": mock.prometheus,
         "meshq.scaling.app.KedaServer": mock.keda,
-        "meshq.scaling.app.Server": mock.http,
+        "meshq.scaling.app.AsgiServer": mock.http,
         "meshq.scaling.app.load_server_files": mock.server_files,
         "meshq.logs.configure": mock.logs,
         "meshq_sidecar.program._collect_only_new_objects": mock.tune,

@@ -89,6 +89,8 @@ def replicas(
         for each in (asks, scrapes):
             each.wait_ready()
             each.wait(lambda each=each: _is_counted(each), "the counts")  # type: ignore[misc]
+        # It samples on its own schedule, so its latest statistics may be older than the other replicas'.
+        wait_for(lambda: _is_counted(acts), PATIENCE, "the leader's counts")
         yield SignalsReplicas(found, caller, desk, where, api, acts, ports.https, trusts, asks, scrapes)
     redis_server.empty(registry)
     rabbitmq.delete_vhost(vhost)
@@ -96,7 +98,7 @@ def replicas(
 
 def _is_counted(server: Served) -> bool:
     rows = server.scale()
-    return rows["sleeper.v1"]["desired"] == 0 and rows["parked.v1"]["ready"] == PARKED
+    return bool(rows) and rows["sleeper.v1"]["desired"] == 0 and rows["parked.v1"]["ready"] == PARKED
 
 
 def variables(settings: dict[str, str]) -> dict[str, str]:
@@ -170,11 +172,20 @@ def test_external_metrics_over_tls(replicas: SignalsReplicas) -> None:
     connection = http.client.HTTPSConnection(
         "localhost", replicas.https_port, timeout=PATIENCE, context=replicas.trusts
     )
-    with closing(connection):
+    items = []
+
+    def read_metric() -> bool:
         connection.request("GET", f"{EXTERNAL}/meshq-waiting-messages?labelSelector=service%3Dparked,version%3D1")
-        answer = connection.getresponse()
-        (item,) = json.loads(answer.read())["items"]
-    assert (answer.status, item["value"], item["metricLabels"]["topic"]) == (200, str(PARKED), "parked.v1")
+        response = connection.getresponse()
+        body = json.loads(response.read())
+        assert response.status in (200, 503), body
+        items.extend(body.get("items", ()))
+        return response.status == 200
+
+    with closing(connection):
+        # 503 is the correct response until the next sample if the broker needed over 4 s to report its statistics.
+        wait_for(read_metric, PATIENCE, "fresh statistics")
+    assert [(item["value"], item["metricLabels"]["topic"]) for item in items] == [(str(PARKED), "parked.v1")]
 
 
 # --- what people see ------------------------------------------------------------------------------------------------------------

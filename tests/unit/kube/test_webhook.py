@@ -11,22 +11,25 @@ from typing import Any
 
 import pytest
 import trustme
+from fastapi.testclient import TestClient
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.scaling.deployment import ClusterFault
-from meshq.kube.admission import NotAReview, answer, changes, workload
+from meshq.kube.admission import changes, workload
 from meshq.kube.certificates import Pem
 from meshq.kube.pod import SidecarChoice, Workload
-from meshq.kube.webhook import CertificateFiles, Webhook
+from meshq.kube.webhook import CertificateFiles, Webhook, create_app
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
+
+client = TestClient(create_app(SidecarChoice()))
 
 
 def review(metadata: dict[str, Any], **spec: Any) -> dict[str, Any]:
     """The response to a pod that is to be made."""
     pod = {"kind": "Pod", "metadata": metadata, "spec": {"containers": [{"name": "app", "image": "app:1"}], **spec}}
     asked = {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": {"uid": "7", "object": pod}}
-    response: dict[str, Any] = answer(json.dumps(asked).encode(), SidecarChoice())["response"]
+    response: dict[str, Any] = client.post("/inject?timeout=5s", content=json.dumps(asked)).json()["response"]
     assert response.pop("uid") == "7"
     return response
 
@@ -81,10 +84,24 @@ def test_a_patch_names_what_differs() -> None:
     assert "/spec/initContainers" in {each["path"] for each in patch}
 
 
-@pytest.mark.parametrize("body", [b"", b"[]", b'{"request": {}}', b'{"apiVersion": "admission.k8s.io/v1beta1"}'])
-def test_others_are_told_who_may_ask(body: bytes) -> None:
-    with pytest.raises(NotAReview, match="an AdmissionReview of admission"):
-        answer(body, SidecarChoice())
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"[" * 100_000,
+        b'{"apiVersion": "admission.k8s.io/v1beta1", "request": {"uid": "7", "object": {"kind": "Pod"}}}',
+        b'{"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "object": {"kind": "Job"}}}',
+    ],
+    ids=["empty", "deeply nested", "old version", "not a pod"],
+)
+def test_invalid_review_gets_400(body: bytes) -> None:
+    response = client.post("/inject", content=body)
+    assert (response.status_code, response.json()["code"]) == (400, "bad-request")
+
+
+def test_probes_succeed_and_other_paths_are_not_found() -> None:
+    statuses = [client.get(path).status_code for path in ("/livez", "/readyz", "/inject", "/openapi.json")]
+    assert statuses == [200, 200, 400, 404]
 
 
 def test_a_certificate_that_others_renew_is_shown_at_once_and_half_of_one_is_not(tmp_path: Path) -> None:

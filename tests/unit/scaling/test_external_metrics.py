@@ -18,14 +18,14 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
+from fastapi.testclient import TestClient
 from kubernetes import client as kubernetes
 
-from meshq.adapters.http.server import Server
+from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.tls import ServerFiles, load_server_files
-from meshq.core.http import HttpRequest
 from meshq.scaling import external_metrics
 from meshq.scaling.external_metrics import matches, parse_label_selector, quantity
-from meshq.scaling.http import HttpApi
+from meshq.scaling.http import create_app
 from tests.support.fakes.signals import AWAY, ToldSignals, signal, stale
 from tests.support.http_tools import Peer, within
 
@@ -39,10 +39,10 @@ def signals() -> ToldSignals:
     return ToldSignals(signal("orders", 1, 1), signal("orders", 2, 3), signal("billing", 1, 0))
 
 
-def asked(signals: ToldSignals, target: str, method: bytes = b"GET") -> tuple[int, Any]:
-    response = external_metrics.answer(signals, HttpRequest(method, target.encode(), [], None))
-    assert (b"Content-Type", b"application/json") in response.headers
-    return response.status, json.loads(response.body)
+def asked(signals: ToldSignals, target: str, method: str = "GET") -> tuple[int, Any]:
+    response = TestClient(create_app(signals, bytes, "text/plain")).request(method, target)
+    assert response.headers["content-type"] == "application/json"
+    return response.status_code, response.json()
 
 
 def failure(code: int, reason: str, message: str) -> dict[str, Any]:
@@ -199,7 +199,7 @@ def test_other_paths_are_not_found_as_kubernetes_tells_it(signals: ToldSignals, 
 
 
 def test_nothing_is_written(signals: ToldSignals) -> None:
-    assert asked(signals, DESIRED, b"DELETE") == (405, failure(405, "MethodNotAllowed", "metrics are only read"))
+    assert asked(signals, DESIRED, "DELETE") == (405, failure(405, "MethodNotAllowed", "metrics are only read"))
 
 
 @pytest.mark.parametrize("selector", ["", "service=orders", "service=orders,version=2"])
@@ -246,9 +246,9 @@ def files(authority: trustme.CA, tmp_path: Path) -> ServerFiles:
 
 @asynccontextmanager
 async def serving(signals: ToldSignals, files: ServerFiles) -> AsyncIterator[int]:
-    server = Server()
-    api = HttpApi(signals, lambda: b"", "text/plain")
-    port = await server.listen("127.0.0.1", 0, api.handle, load_server_files(files).context)
+    server = AsgiServer()
+    app = create_app(signals, lambda: b"", "text/plain")
+    port = await server.listen("127.0.0.1", 0, app, load_server_files(files).context)
     try:
         yield port
     finally:

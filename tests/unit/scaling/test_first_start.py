@@ -1,13 +1,10 @@
 """Autoscalers start a version that has never run, keep it until it has subscribed, and then scale it to zero."""
 
 import asyncio
-import json
-from urllib.parse import quote
 
 import pytest
 
 from meshq.core.errors import Refused
-from meshq.core.http import HttpRequest
 from meshq.scaling import external_metrics
 from meshq.scaling.app import instances
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
@@ -28,9 +25,7 @@ def run_sampler(harness: Harness) -> Sampler:
 
 
 def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desired-replicas") -> list[str]:
-    path = f"/apis/{external_metrics.GROUP_VERSION}/namespaces/shop/{metric}?labelSelector={quote(selector)}"
-    response = external_metrics.answer(sampler, HttpRequest(b"GET", path.encode(), [], None))
-    return [item["value"] for item in json.loads(response.body).get("items", [])]
+    return [item.value for item in external_metrics.metric_values(sampler, metric, selector)]
 
 
 async def test_new_version_gets_a_replica_until_it_has_been_ready_and_is_not_started_again(harness: Harness) -> None:

@@ -1,18 +1,17 @@
 """What `meshq signals` serves over HTTP to people, to Prometheus and to kubelets."""
 
-import json
 from dataclasses import replace
 from typing import Any
 
+import jsonschema
 import pytest
-import uvloop
+from fastapi.testclient import TestClient
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.scaling.figures import GAUGES, LABELS, rows
-from meshq.scaling.http import HttpApi
+from meshq.scaling.http import create_app
 from tests.support.fakes.signals import AWAY, ToldSignals, never_counted, signal, stale
-from tests.support.http_tools import Answer, connected, serving
 
 V2 = (("service", "orders"), ("topic", "orders.v2"), ("version", "2"))
 STATUS_KEYS = [
@@ -31,24 +30,13 @@ def metrics_of(signals: ToldSignals) -> SignalMetrics:
     return SignalMetrics(GAUGES, LABELS, lambda: rows(signals), lambda: signals.leading, "1.2.3")
 
 
-def ask(signals: ToldSignals, *targets: str, method: str = "GET") -> list[Answer]:
-    """Of one server, one after the other."""
-    api = HttpApi(signals, metrics_of(signals).render, CONTENT_TYPE)
-
-    async def scene() -> list[Answer]:
-        async with serving(api.handle) as (_, port), connected(port) as peer:
-            answers = []
-            for target in targets:
-                peer.send(f"{method} {target} HTTP/1.1\r\nHost: signals\r\n\r\n".encode())
-                answers.append(await peer.answer(method.encode()))
-            return answers
-
-    return uvloop.run(scene())  # type: ignore[no-any-return]
+def client_of(signals: ToldSignals) -> TestClient:
+    return TestClient(create_app(signals, metrics_of(signals).render, CONTENT_TYPE))
 
 
 def ask_json(signals: ToldSignals, target: str) -> tuple[int, Any]:
-    (answer,) = ask(signals, target)
-    return answer.status, json.loads(answer.body)
+    response = client_of(signals).get(target)
+    return response.status_code, response.json()
 
 
 Shown = dict[tuple[str, tuple[tuple[str, str], ...]], float]
@@ -140,9 +128,9 @@ def test_without_any_figures_the_answer_is_503_and_why(signals: ToldSignals) -> 
 
 
 def test_the_gauges_of_a_topic(signals: ToldSignals) -> None:
-    (answer,) = ask(signals, "/metrics")
-    assert (answer.status, answer.get(b"content-type")) == (200, CONTENT_TYPE.encode())
-    assert of_topic(read(answer.body)) == {
+    response = client_of(signals).get("/metrics")
+    assert (response.status_code, response.headers["content-type"]) == (200, CONTENT_TYPE)
+    assert of_topic(read(response.content)) == {
         "meshq_scale_desired_replicas": 3.0,
         "meshq_scale_replicas": 2.0,
         "meshq_scale_ready_messages": 7.0,
@@ -153,21 +141,21 @@ def test_the_gauges_of_a_topic(signals: ToldSignals) -> None:
         "meshq_scale_signal_stale": 0.0,
     }
     billing = (("service", "billing"), ("topic", "billing.v1"), ("version", "1"))
-    assert read(answer.body)["meshq_scale_desired_replicas", billing] == 0
+    assert read(response.content)["meshq_scale_desired_replicas", billing] == 0
 
 
 @pytest.mark.parametrize("desired", [None, 0, 3])
 def test_missing_statistics_have_no_series_and_never_0_keda_7180(signals: ToldSignals, desired: int | None) -> None:
     """A statistic that is missing read as 0 scales to zero (kedacore/keda#7180)."""
     signals.tell(never_counted() if desired is None else stale(desired=desired))
-    (answer,) = ask(signals, "/metrics")
-    assert of_topic(read(answer.body)) == {"meshq_scale_signal_stale": 1.0}
+    response = client_of(signals).get("/metrics")
+    assert of_topic(read(response.content)) == {"meshq_scale_signal_stale": 1.0}
 
 
 def test_a_figure_that_is_not_known_has_no_series(signals: ToldSignals) -> None:
     signals.tell(signal("orders", 2, None, terms={"arrivalRate": None, "serviceSeconds": float("nan")}, waiting=None))
-    (answer,) = ask(signals, "/metrics")
-    assert of_topic(read(answer.body)) == {
+    response = client_of(signals).get("/metrics")
+    assert of_topic(read(response.content)) == {
         "meshq_scale_replicas": 2.0,
         "meshq_scale_in_flight_messages": 3.0,
         "meshq_scale_signal_stale": 0.0,
@@ -197,20 +185,12 @@ def test_passes_and_what_runs_here(signals: ToldSignals) -> None:
 
 def test_ready_from_the_first_figures_on() -> None:
     signals = ToldSignals()
-    signals.fault = "nothing was counted yet"
-    api = HttpApi(signals, lambda: b"", "text/plain")
+    client, responses = client_of(signals), []
+    for fault in ("nothing was counted yet", "", "the broker is away"):
+        signals.fault = fault
+        responses.append(client.get("/readyz"))
 
-    async def scene() -> list[tuple[int, Any]]:
-        found = []
-        async with serving(api.handle) as (_, port), connected(port) as peer:
-            for fault in ("nothing was counted yet", "", "the broker is away"):
-                signals.fault = fault
-                peer.send(b"GET /readyz HTTP/1.1\r\nHost: signals\r\n\r\n")
-                answer = await peer.answer()
-                found.append((answer.status, json.loads(answer.body)))
-        return found
-
-    assert uvloop.run(scene()) == [
+    assert [(response.status_code, response.json()) for response in responses] == [
         (503, {"ready": False, "checks": {"figures": "nothing was counted yet"}, **NOBODY_LEADS}),
         (200, {"ready": True, "checks": {"figures": "ok"}, **NOBODY_LEADS}),
         (200, {"ready": True, "checks": {"figures": "the broker is away"}, **NOBODY_LEADS}),
@@ -230,9 +210,31 @@ def test_who_leads_is_told_and_makes_nobody_unready(
 
 
 def test_other_paths_and_methods(signals: ToldSignals) -> None:
-    alive, nothing, kubernetes = ask(signals, "/livez", "/v2", "/apis/external.metrics.k8s.io/v1beta1")
-    assert (alive.status, alive.body, nothing.status, kubernetes.status) == (200, b"ok\n", 404, 200)
-    assert b"/v1/scale/<service>" in nothing.body
-    assert [answer.status for answer in ask(signals, "/v1/scale", "/livez", method="HEAD")] == [200, 200]
-    for answer in ask(signals, "/v1/scale", "/v1/scale/orders", "/metrics", "/livez", method="POST"):
-        assert (answer.status, answer.get(b"allow")) == (405, b"GET, HEAD")
+    client = client_of(signals)
+    assert client.get("/livez").text == "ok\n"
+    unknown = client.get("/v2")
+    assert (unknown.status_code, "/v1/scale/{service}" in unknown.json()["detail"]) == (404, True)
+    for path in ("/v1/scale", "/v1/scale/orders", "/metrics", "/livez", "/apis"):
+        assert client.head(path).status_code == 200
+        rejected = client.post(path)
+        assert (rejected.status_code, rejected.headers["allow"]) == (405, "GET, HEAD")
+
+
+def test_openapi_document_describes_the_responses(signals: ToldSignals) -> None:
+    client = client_of(signals)
+    document = client.get("/openapi.json").json()
+    metric = {"namespace": "shop", "metric": "meshq-desired-replicas"}
+    for parameters in ({"service": "orders", **metric}, {"service": "none", "namespace": "shop", "metric": "none"}):
+        for path, operations in document["paths"].items():
+            response, documented = client.get(path.format(**parameters)), operations["get"]["responses"]
+            media_type = response.headers["content-type"].partition(";")[0]
+            content = (documented.get(str(response.status_code)) or documented["default"])["content"][media_type]
+            body = response.json() if media_type.endswith("json") else response.text
+            jsonschema.validate(body, {**content.get("schema", {}), "components": document["components"]})
+            assert "422" not in documented
+
+
+def test_endpoint_without_an_authorisation_rule_is_forbidden(signals: ToldSignals) -> None:
+    app = create_app(signals, bytes, CONTENT_TYPE)
+    app.get("/new")(lambda: "secret")
+    assert TestClient(app).get("/new").status_code == 403
