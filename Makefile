@@ -149,7 +149,7 @@ definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/cor
 screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/dashboard/
 	@$(bin)/python -m scripts.docs.screenshots
 
-pages: $(ready)  ## Generate docs/settings.md, docs/mesh-yaml.md and docs/metrics.md
+pages: $(ready)  ## Generate docs/settings.md, docs/mesh-yaml.md, docs/metrics.md and docs/schemas
 	@$(bin)/python -m scripts.docs
 
 figures: $(ready)  ## Print source statistics and update their totals in docs/architecture.md

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
 # A Flask app in the mesh:   meshq dev mesh.yaml
 #
 #   people --> guestbook (Flask) --> words

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
 # The real httpbin behind the mesh, unchanged:   meshq dev mesh.yaml
 mesh: httpbin
 broker: embedded

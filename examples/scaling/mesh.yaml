@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
 # Replicas that come and go with the work:   meshq dev mesh.yaml
 #
 #   client --> worker (0 to 5 replicas, one queue)

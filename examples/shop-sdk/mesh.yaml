@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../docs/schemas/mesh.schema.json
 # The shop again, its Python apps with the SDK and its Node apps as they are:   meshq dev mesh.yaml
 #
 #   shopper (SDK) --> storefront (SDK) --> billing (plain, 2 replicas)

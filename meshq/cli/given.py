@@ -7,12 +7,15 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from meshq.core.http import Headers, are_names, controls, header
 from meshq.core.units import parse_duration_ms
+
+if TYPE_CHECKING:
+    from meshq.formats.yaml_file import Document
 
 Data = Annotated[
     str | None,
@@ -108,6 +111,17 @@ def read_file(file: str, hint: str) -> bytes:
         return sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     except OSError as error:
         raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint=hint) from error
+
+
+def read_document(file: str, hint: str, example: str) -> "Document":
+    """Reads a JSON or YAML map with `read_file`, keeping the line numbers for validation errors."""
+    from meshq.formats.yaml_file import Document
+    from meshq.settings import BadSettings
+
+    try:
+        return Document(read_file(file, hint).decode(), example)
+    except (BadSettings, UnicodeDecodeError) as error:
+        raise typer.BadParameter(f"{file}: {error}", param_hint=hint) from error
 
 
 def map_of(file: str, hint: str, such_as: str) -> dict[str, Any]:

@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from meshq.cli.exits import BAD_SETTINGS, FAILED, UNREACHABLE, leave, leaving_on_bad_settings
-from meshq.cli.given import map_of
+from meshq.cli.given import read_document
 from meshq.cli.show import AsFormat, Format, as_yaml, write
 from meshq.cli.tables import Table, table
 from meshq.control.tokens import parse_secrets
 
 if TYPE_CHECKING:
     from meshq.cli.servers import AccessChanges
-    from meshq.kube.access import MeshAccess, Passwords
+    from meshq.formats.access_policy import AccessPolicy
+    from meshq.kube.access import Passwords
 
 SECRET = "MESHQ_CONTROL_SECRET"
 SUCH_AS = {"broker": "amqp://rabbitmq.infra", "registry": "redis://redis.infra"}
@@ -127,10 +128,11 @@ def _changes(file: str) -> "Iterator[AccessChanges]":
         leave(UNREACHABLE, str(error))
 
 
-def _read(file: str) -> "tuple[MeshAccess, Passwords]":
-    from meshq.kube.access import Passwords, parse
+def _read(file: str) -> "tuple[AccessPolicy, Passwords]":
+    from meshq.formats.access_policy import parse_access_policy
+    from meshq.kube.access import Passwords
 
-    given = map_of(file, "FILE", "services: {orders: {calls: [billing]}}")
+    document = read_document(file, "FILE", "services: {orders: {calls: [billing]}}")
     try:
         secrets = parse_secrets(os.environ.get(SECRET, ""))
         if not secrets:
@@ -140,7 +142,7 @@ def _read(file: str) -> "tuple[MeshAccess, Passwords]":
     except ValueError as error:
         leave(BAD_SETTINGS, f"{SECRET}: {error}")
     with leaving_on_bad_settings(file):
-        return parse(given), Passwords(secrets)
+        return parse_access_policy(document), Passwords(secrets)
 
 
 def _table(rows: list[dict[str, str]]) -> Table:

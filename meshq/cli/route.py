@@ -1,6 +1,6 @@
 """`meshq route`: show, set and clear the route policy of a service.
 
-Only the form of the options is checked here. The policy parser checks their meaning.
+Only the form of the options is checked here. The control API validates the resulting policy.
 """
 
 import json
@@ -13,7 +13,8 @@ import typer
 
 from meshq.cli import reach, tables
 from meshq.cli.asking import ask, json_of, reached, request, segment
-from meshq.cli.given import checked, map_of
+from meshq.cli.exits import FAILED, leave
+from meshq.cli.given import checked, read_document
 from meshq.cli.show import ControlUrl, DryRun, Format, Watch, format_option, show_view, write
 from meshq.core.http import header
 from meshq.core.names import check_service
@@ -150,7 +151,7 @@ def set_policy(
     }  # fmt: skip
     if file is None and not unset and all(value is None for value in given.values()):
         raise typer.BadParameter("nothing to set: give an option such as --weight 1=90 --weight 2=10, or --file")
-    whole = None if file is None else map_of(str(file), "--file", "weights: {1: 90, 2: 10}")
+    whole = None if file is None else _read_policy(str(file))
     path = f"/v1/routes/{segment(service)}"
     with reached(control) as way:
         before = _present(way, path, service)
@@ -177,6 +178,21 @@ def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None)
         typer.echo("\n".join(changes(found, {"service": service})))
     else:
         typer.echo(f"the route policy of {service} is removed")
+
+
+def _read_policy(file: str) -> dict[str, Any]:
+    """Validates the file here, because the control API receives JSON and cannot report line numbers."""
+    from pydantic_core import to_jsonable_python
+
+    from meshq.formats.route_policy import RoutePolicy
+    from meshq.settings import BadSettings
+
+    document = read_document(file, "--file", "weights: {1: 90, 2: 10}")
+    try:
+        document.validate(RoutePolicy, document.at())
+    except BadSettings as invalid:
+        leave(FAILED, *(f"{file}: {error}" for error in invalid.faults))
+    return dict(to_jsonable_python(document.at()))
 
 
 def changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
@@ -249,7 +265,9 @@ def _deprecated(said: list[str], present: Any) -> dict[str, Any]:
     found = dict(present or {})
     for each in said:
         version, _, sunset = each.partition("=")
-        told = {key: value for key, value in found.get(version.strip(), {}).items() if key != "sunset" or not sunset}
+        told = {
+            key: value for key, value in (found.get(version.strip()) or {}).items() if key != "sunset" or not sunset
+        }
         found[version.strip()] = {**told, **({"sunset": sunset.strip()} if sunset else {})}
     return found
 

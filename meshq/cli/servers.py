@@ -23,7 +23,8 @@ from meshq.cli.exits import BAD_SETTINGS, leave, leaving_on_bad_settings
 from meshq.control.checkup import BrokerFacts, ShownCertificate, Size, of_broker, of_certificates, of_redis
 from meshq.core.definitions import as_object
 from meshq.core.findings import Finding, Health
-from meshq.kube.access import MeshAccess, Passwords, on_broker, on_redis, redis_user
+from meshq.formats.access_policy import AccessPolicy
+from meshq.kube.access import Passwords, on_broker, on_redis, redis_user
 from meshq.settings.servers import read, tls_files
 
 SECONDS = 2.0
@@ -119,7 +120,7 @@ def _certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
 class AccessChanges:
     """The changes that give the servers the users and rights of `access`. Raises OSError, and so does `apply`."""
 
-    def __init__(self, servers: AdministeredServers, access: MeshAccess, passwords: Passwords) -> None:
+    def __init__(self, servers: AdministeredServers, access: AccessPolicy, passwords: Passwords) -> None:
         self._broker, self._redis = servers.broker, servers.redis
         self._users = on_redis(access, passwords, cluster=self._redis.is_cluster)
         self._on_broker = self._broker.differences(on_broker(access, passwords))

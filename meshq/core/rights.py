@@ -157,14 +157,18 @@ def _events(patterns: Sequence[str] | None, one: str, more: str) -> str:
     return f"({'|'.join(_event(pattern, one, more) for pattern in sorted(set(patterns)))})" if patterns else NOTHING
 
 
-def _event(pattern: str, one: str, more: str) -> str:
-    labels = ["#" if label == "**" else label for label in pattern.split(".")]
-    plain = ".".join("x" if label in ("*", "#") else label for label in labels)
+def check_event_pattern(pattern: str) -> str:
+    """Returns the event name or pattern. Raises BadName."""
+    plain = ".".join("x" if label in ("*", "**", "#") else label for label in pattern.split("."))
     try:
         check_event(plain)
     except BadName as error:
         raise BadName(f"{pattern[:130]!r} is neither an event nor a pattern of events such as payments.*") from error
-    return _words(labels, one, more)
+    return pattern
+
+
+def _event(pattern: str, one: str, more: str) -> str:
+    return _words(["#" if label == "**" else label for label in check_event_pattern(pattern).split(".")], one, more)
 
 
 def _words(labels: Sequence[str], one: str, more: str) -> str:

@@ -8,14 +8,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BeforeValidator, Field, SkipValidation, ValidateAs, ValidationError
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    SkipValidation,
+    StrictBool,
+    ValidateAs,
+    ValidationError,
+    WithJsonSchema,
+)
+from pydantic.json_schema import SkipJsonSchema
 
 from meshq.control import SERVICE as CONTROL_SERVICE
 from meshq.core import names
 from meshq.core.maps import BadMap
 from meshq.core.names import BadName, Version
 from meshq.core.scaling.values import ScalingPolicy
-from meshq.core.selectors import Address, parse_address
 from meshq.core.subscription_parsing import parse as parse_subscription
 from meshq.core.subscription_parsing import parse_short, twice
 from meshq.core.subscriptions import Subscription
@@ -23,7 +32,7 @@ from meshq.dev.process import Restart
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel, did_you_mean
 from meshq.formats.scaling_policy import ScalingTargets
-from meshq.formats.types import integer, matching
+from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching
 from meshq.formats.yaml_file import Document
 from meshq.settings import BadSettings, SettingFault
 from meshq.settings.rules import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, read_values
@@ -53,7 +62,6 @@ SHARED_KEYS = {"mesh": "mesh", "broker_url": "broker", "registry_url": "registry
 
 
 def _service(text: str) -> str:
-    names.check_service(text)
     if text == CONTROL_SERVICE:
         raise ValueError(f"{text!r} is the name of the control API: choose another one")
     return text
@@ -61,10 +69,15 @@ def _service(text: str) -> str:
 
 def _version(value: Any) -> Version:
     try:
-        return names.parse_version(yaml_file.text(value))
+        return names.parse_version(as_text(value))
     except BadName as error:
         hint = f'; YAML reads {value} as a number: write it in full, as "{value}.0"' if isinstance(value, float) else ""
         raise ValueError(f"{error}{hint}") from error
+
+
+def _port_key(key: Any) -> Any:
+    """JSON has only text keys."""
+    return int(key) if isinstance(key, str) and key.isdecimal() else key
 
 
 def _variable(value: Any) -> str:
@@ -115,8 +128,10 @@ def _url(schemes: tuple[str, ...], example: str) -> AfterValidator:
 
 BrokerUrl = Annotated[str, _url(BROKER_SCHEMES, "amqp://user:password@host/vhost")]
 RegistryUrl = Annotated[str, _url(REGISTRY_SCHEMES, "redis://host:6379/0")]
-Text = Annotated[str, BeforeValidator(yaml_file.text)]
-ListenPort = Annotated[int, Field(ge=1, le=65535)]
+Variable = Annotated[str, BeforeValidator(_variable), WithJsonSchema({"type": ["string", "number", "boolean"]})]
+_PARSED_SEPARATELY = WithJsonSchema({})
+"""For values that the sidecar's own parsers read. scripts/docs/schemas.py adds their schemas."""
+NotHere = SkipJsonSchema[Annotated[Any, BeforeValidator(_not_here)]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,44 +153,40 @@ class AppScaling(ScalingTargets):
 class App(StrictModel):
     """One entry of `apps`."""
 
-    service: Annotated[str, BeforeValidator(yaml_file.text), AfterValidator(_service)]
+    service: Annotated[ServiceName, AfterValidator(_service)]
     """The name of the service: a DNS label such as `orders`. Two versions of a service are two apps with one name."""
-    version: Annotated[Version, BeforeValidator(_version)]
+    version: Annotated[Version, BeforeValidator(_version), WithJsonSchema({"type": "string", "examples": ["1.0.0"]})]
     """The app's version, by SemVer and in full: `1.0.0`."""
     command: Annotated[Text, Field(min_length=1)]
     """The command that starts the app, as one types it in a shell."""
     directory: Text = "."
     """The command's working directory, relative to the folder of the file."""
-    port: Annotated[int, Field(ge=0, le=65535)] | None = None
+    port: Annotated[int, integer(0, 65535)] | None = None
     """The port on which the app listens. Without it the app gets a free one in `$PORT`, as does each further replica with `scale`.
     0: the app serves nothing and only calls out."""
-    replicas: Annotated[int, Field(ge=1, le=MAX_REPLICAS)] = 1
+    replicas: Annotated[int, integer(1, MAX_REPLICAS)] = 1
     """The number of replicas, each with its own sidecar. Ignored with `scale`."""
     health: Annotated[str, matching(r"(/\S*)?", "a path such as /healthz")] = ""
     """The path of the app's health probe. Without it the probe is a TCP connect."""
-    intercept: dict[
-        ListenPort, Annotated[Address, BeforeValidator(lambda value: parse_address(yaml_file.text(value)))]
-    ] = Field(default_factory=dict)
+    intercept: dict[Annotated[Port, BeforeValidator(_port_key)], ServiceAddress] = Field(default_factory=dict)
     """Ports on localhost that lead to a service: `{8081: billing@1}`. Each port can be named once in the file."""
-    subscribe: tuple[Subscription, ...] = ()
+    subscribe: Annotated[tuple[Subscription, ...], _PARSED_SEPARATELY] = ()
     """Events that are posted to the app: `{event: orders.placed, path: /on/placed}`, with `name`, `mode`, `filter` and `from` as at
     `/v1/subscriptions`. With a RabbitMQ as `broker` also `{from: {queue: invoices}, path: /invoices}`."""
-    env: dict[Annotated[str, AfterValidator(_variable_name)], Annotated[str, BeforeValidator(_variable)]] = Field(
-        default_factory=dict
-    )
+    env: dict[Annotated[str, AfterValidator(_variable_name)], Variable] = Field(default_factory=dict)
     """Environment variables of the app, besides those that `meshq dev` was started with. They do not reach the
     sidecar."""
-    sidecar: SkipValidation[SidecarBlock] = SidecarBlock()
+    sidecar: Annotated[SkipValidation[SidecarBlock], _PARSED_SEPARATELY] = SidecarBlock()
     """The settings of this app's sidecar: `{appTimeout: 10m, appConcurrency: 1}`."""
     restart: Restart = Restart.ON_FAILURE
     """When to restart a command that has ended. Replicas of an app with `scale` are always restarted."""
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The scaling policy, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
-    host_ports: Annotated[Any, BeforeValidator(_not_here)] = None
-    dns_capture: Annotated[Any, BeforeValidator(_not_here)] = None
-    proxy: bool = False
+    host_ports: NotHere = None
+    dns_capture: NotHere = None
+    proxy: StrictBool = False
     """Whether the app gets `HTTP_PROXY`, so that it reaches `http://orders.mesh/` through its sidecar."""
-    sidecar_port: Annotated[int, Field(ge=1, le=65533)] | None = None
+    sidecar_port: Annotated[int, integer(1, 65533)] | None = None
     """The port of the first replica's sidecar; each further replica adds 10. Without it the sidecars count from 3600.
     """
 
@@ -195,10 +206,9 @@ class App(StrictModel):
 
 
 class MeshFile(StrictModel):
-    mesh: Annotated[
-        Text,
-        matching(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "a name of up to 40 lower-case letters, digits and hyphens"),
-    ] = "default"
+    """The apps that `meshq dev` runs on one machine, each with its own sidecar."""
+
+    mesh: MeshName = "default"
     """The name of the mesh."""
     broker: BrokerUrl = "embedded:"
     """`embedded`, with queues in `.meshq/` beside the file, or the URL of a RabbitMQ."""

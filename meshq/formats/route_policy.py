@@ -93,13 +93,13 @@ Moment = Annotated[
 Weights = Annotated[
     ByMajor[Annotated[int, integer(0, MAX_WEIGHT)]],
     AfterValidator(_check_weights),
-    with_schema(**{"not": {"minProperties": 1, "additionalProperties": {"const": 0}}}),
+    with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
 ]
 Sticky = Annotated[
     str,
     matching(r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}", "of the form header:X-User"),
     AfterValidator(_sticky_header),
-    with_schema(**{"not": {"pattern": f"^header: ?(?:{_LOCAL_HEADERS})$"}}),
+    with_schema(**{"not": {"type": "string", "pattern": f"^header: ?(?:{_LOCAL_HEADERS})$"}}),
 ]
 Fallback = Annotated[
     list[Major], Field(max_length=MAX_VERSIONS), AfterValidator(_check_fallback), with_schema(uniqueItems=True)

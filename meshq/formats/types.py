@@ -2,13 +2,14 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, TypeVar
 
-from pydantic import AfterValidator, BeforeValidator, Field, GetPydanticSchema, Strict, WithJsonSchema
+from pydantic import AfterValidator, BeforeValidator, Field, GetPydanticSchema, PlainValidator, Strict, WithJsonSchema
 
 from meshq.core import names
-from meshq.core.units import parse_duration_ms
+from meshq.core.selectors import Address, parse_address
+from meshq.core.units import parse_duration_ms, parse_size
 
 MAX_VERSIONS = 100
 """The most major versions in one list or map."""
@@ -33,6 +34,20 @@ def matching(pattern: str, expected: str) -> GetPydanticSchema:
         AfterValidator(check).__get_pydantic_core_schema__,
         lambda schema, generate: generate(schema) | {"pattern": f"^(?:{pattern})$"},
     )
+
+
+def as_text(value: Any) -> str:
+    """Accepts numbers as text, because YAML reads an unquoted 2 as a number."""
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise ValueError("give text")  # noqa: TRY004 - as pydantic requires
+    return str(value)
+
+
+def parsed_by(parse: Callable[[str], object], *types: str, **keywords: Any) -> GetPydanticSchema:
+    """Text that `parse` converts. The other arguments are JSON Schema types besides string, and further keywords."""
+    schema = {"type": ["string", *types] if types else "string", **keywords}
+    validator = PlainValidator(lambda value: parse(as_text(value)))
+    return GetPydanticSchema(validator.__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
 def _integral(value: Any) -> Any:
@@ -77,9 +92,14 @@ def duration(maximum: str, *, allow_zero: bool = True) -> GetPydanticSchema:
             raise ValueError(f"{value[:40]!r} is not a duration from {'0s' if allow_zero else '1ms'} to {maximum}")
         return milliseconds
 
-    schema: dict[str, Any] = {"type": "string", "pattern": f"^{pattern}$", "examples": ["500ms", "10s", "2m"]}
+    schema: dict[str, Any] = {
+        "type": "string",
+        "pattern": f"^{pattern}$",
+        "patternErrorMessage": f"Give a duration such as 500ms or 10s, up to {maximum}.",  # for yaml-language-server
+        "examples": ["500ms", "10s", "2m"],
+    }
     if not allow_zero:
-        schema["not"] = {"pattern": r"^[0.]+[a-z]|^0+\.[0-9]+ms"}
+        schema["not"] = {"type": "string", "pattern": r"^[0.]+[a-z]|^0+\.[0-9]+ms"}
     return GetPydanticSchema(BeforeValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
 
 
@@ -118,3 +138,13 @@ ServiceName = Annotated[
     AfterValidator(names.check_service),
     with_schema(pattern=f"^{names.SERVICE_PATTERN}$", **{"not": {"enum": sorted(names.RESERVED)}}),
 ]
+MeshName = Annotated[
+    str,
+    matching("[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "a name of up to 40 lower-case letters, digits and hyphens"),
+    BeforeValidator(as_text, json_schema_input_type=str | int),
+]
+Text = Annotated[str, BeforeValidator(as_text), WithJsonSchema({"type": ["string", "number"]})]
+Port = Annotated[int, integer(1, 65535)]
+Size = Annotated[int, parsed_by(parse_size, "integer", examples=["64KiB", "4MiB"])]
+ADDRESS = parsed_by(parse_address, examples=["orders", "orders@2", "orders@^2.1"])
+ServiceAddress = Annotated[Address, ADDRESS]

@@ -9,6 +9,7 @@ from pydantic import BaseModel, ValidationError
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
+from ruamel.yaml.scalarbool import ScalarBoolean
 
 from meshq.settings.values import BadSettings, SettingFault
 
@@ -16,13 +17,6 @@ Location = tuple[str | int, ...]
 
 
 _Model = TypeVar("_Model", bound=BaseModel)
-
-
-def text(value: Any) -> Any:
-    """YAML reads 1.0 as a number, but the models accept only text."""
-    if isinstance(value, bool) or value is None or not isinstance(value, str | int | float):
-        raise ValueError("give text")
-    return str(value)
 
 
 def read(path: Path, least: str) -> str:
@@ -51,10 +45,10 @@ class Document:
     def fault(self, location: Location, message: str) -> SettingFault:
         return SettingFault(self._place(location), message, self.line(location))
 
-    def validate(self, model: type[_Model], data: object, base: Location = ()) -> _Model:
+    def validate(self, model: type[_Model], data: object, base: Location = (), context: object = None) -> _Model:
         """Validates `data`, which stands at `base` in the document. Raises BadSettings with every error."""
         try:
-            return model.model_validate(data)
+            return model.model_validate(data, context=context)
         except ValidationError as invalid:
             raise BadSettings(self.faults(invalid, base)) from None
 
@@ -103,7 +97,7 @@ def _parsed(text: str, keys: str) -> CommentedMap:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         problem = str(error.problem or "cannot be read").splitlines()[0]
         raise BadSettings([SettingFault("", f"not YAML: {problem}", line)]) from error
-    except (YAMLError, ValueError) as error:  # ValueError: an impossible date
+    except (YAMLError, ValueError, RecursionError) as error:  # ValueError: an impossible date
         raise BadSettings([SettingFault("", f"not YAML: {str(error).splitlines()[0]}")]) from error
     if not isinstance(root, CommentedMap):
         raise BadSettings([SettingFault("", f"the file must hold a map with {keys}")])
@@ -116,6 +110,8 @@ def _plain(node: Any) -> Any:
         return {key if isinstance(key, int) else str(key): _plain(node[key]) for key in node}
     if isinstance(node, list):
         return [_plain(item) for item in node]
+    if isinstance(node, ScalarBoolean):  # a boolean with an anchor, which is a subclass of int
+        return bool(node)
     for kind in (bool, int, float, str):
         if isinstance(node, kind):
             return kind(node)

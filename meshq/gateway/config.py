@@ -7,21 +7,20 @@ model. A backend is a mesh address. `mode`, `maxBody`, `access` and the top-leve
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, model_validator
 
 from meshq.core.call import MAX_TIMEOUT_MS
 from meshq.core.http import carry, controls, is_path
-from meshq.core.selectors import Address, parse_address
-from meshq.core.units import parse_duration_ms, parse_size
+from meshq.core.selectors import Address
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel
-from meshq.formats.types import matching
+from meshq.formats.types import ADDRESS, Port, ServiceAddress, Size, Text, duration, integer, matching, parsed_by
 from meshq.formats.yaml_file import Document
 from meshq.gateway.matching import Conditions, normal_path
 from meshq.settings import BadSettings
@@ -74,13 +73,6 @@ def _field_value(text: str) -> str:
     return text.strip()
 
 
-def _duration(text: str) -> int:
-    found = parse_duration_ms(text)
-    if found > MAX_TIMEOUT_MS:
-        raise ValueError("give at most 24h")
-    return found
-
-
 def _network(text: str) -> "ipaddress.IPv4Network | ipaddress.IPv6Network":
     try:
         return ipaddress.ip_network(text)
@@ -94,28 +86,21 @@ def _exact(value: Any) -> Any:
     return value
 
 
-def _parsed(parse: Callable[[str], object]) -> BeforeValidator:
-    return BeforeValidator(lambda value: parse(yaml_file.text(value)))
-
-
-def _given_as(key: str) -> BeforeValidator:
+def _given_as(model: type[StrictModel], key: str) -> BeforeValidator:
     """Lets a plain string stand for `{key: string}`."""
-    return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value)
+    return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value, str | model)
 
 
-Text = Annotated[str, BeforeValidator(yaml_file.text)]
 Hostname = Annotated[Text, AfterValidator(_hostname)]
 OneHost = Annotated[Text, AfterValidator(_plain_hostname)]
-Token = Annotated[Text, Field(pattern=r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$")]
+Token = Annotated[Text, matching(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+", "the name of a method or a header")]
 PathText = Annotated[Text, AfterValidator(_path)]
 Replacement = Annotated[Text, AfterValidator(_replacement)]
 FieldName = Annotated[Text, AfterValidator(_field_name)]
 Value = Annotated[Text, AfterValidator(_field_value)]
-Duration = Annotated[int, _parsed(_duration)]
-Size = Annotated[int, _parsed(parse_size)]
-File = Annotated[Path, BeforeValidator(yaml_file.text)]
-Port = Annotated[int, Field(ge=1, le=65535)]
-Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, _parsed(_network)]
+Duration = Annotated[int, duration("24h")]
+File = Annotated[Path, parsed_by(Path, "number")]
+Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, parsed_by(_network, examples=["10.0.0.0/8"])]
 
 
 # --- which requests ----------------------------------------------------------------------------------------------------
@@ -123,22 +108,31 @@ Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, _parsed(_netw
 
 class PathMatch(StrictModel):
     type: Annotated[Literal["PathPrefix", "Exact"], BeforeValidator(_exact)] = "PathPrefix"
+    """`PathPrefix` matches the path and those below it; `Exact` matches only the path itself."""
     value: PathText = "/"
+    """The path, such as `/orders`."""
 
 
 class ValueMatch(StrictModel):
     """The value that a header or a query parameter must have."""
 
     type: Annotated[Literal["Exact"], BeforeValidator(_exact)] = "Exact"
+    """The kind of comparison. Regular expressions are not supported."""
     name: Annotated[Text, Field(min_length=1)]
+    """The name of the header or query parameter."""
     value: Text
+    """The required value."""
 
 
 class Match(StrictModel):
-    path: Annotated[PathMatch, _given_as("value")] = PathMatch()
+    path: Annotated[PathMatch, _given_as(PathMatch, "value")] = PathMatch()
+    """A path prefix such as `/orders`, or `{type: Exact, value: /orders}`."""
     method: Annotated[str, matching("[A-Z]{1,32}", "a method such as POST")] = ""
+    """The HTTP method, such as `POST`."""
     headers: tuple[ValueMatch, ...] = ()
+    """The headers that the request must have."""
     query_params: tuple[ValueMatch, ...] = ()
+    """The query parameters that the request must have."""
 
 
 # --- what is done with them ----------------------------------------------------------------------------------------------
@@ -146,19 +140,27 @@ class Match(StrictModel):
 
 class HeaderField(StrictModel):
     name: FieldName
+    """The header name."""
     value: Value
+    """The header value."""
 
 
 class HeaderModifier(StrictModel):
     set: tuple[HeaderField, ...] = ()
+    """Headers to set, replacing existing values."""
     add: tuple[HeaderField, ...] = ()
+    """Headers to add to existing values."""
     remove: tuple[FieldName, ...] = ()
+    """The names of headers to remove."""
 
 
 class PathModifier(StrictModel):
     type: Literal["ReplaceFullPath", "ReplacePrefixMatch"] | None = None
+    """Optional. If given, it must match the other key."""
     replace_full_path: PathText | None = None
+    """Replaces the whole path."""
     replace_prefix_match: Replacement | None = None
+    """Replaces the prefix that the rule matched."""
 
     @model_validator(mode="after")
     def _one(self) -> Self:
@@ -172,32 +174,45 @@ class PathModifier(StrictModel):
 
 class Redirect(StrictModel):
     scheme: Literal["http", "https"] | None = None
+    """The scheme of the new URL. Default: that of the request."""
     hostname: OneHost = ""
+    """The host of the new URL. Default: that of the request."""
     path: PathModifier | None = None
+    """The path of the new URL. Default: that of the request."""
     port: Port | None = None
+    """The port of the new URL."""
     status_code: Literal[301, 302, 303, 307, 308] = 302
+    """The status of the redirect."""
 
 
 class Rewrite(StrictModel):
     hostname: OneHost = ""
+    """The Host header that the app receives."""
     path: PathModifier | None = None
+    """The path that the app receives."""
 
 
 class Fraction(StrictModel):
-    numerator: Annotated[int, Field(ge=0)]
-    denominator: Annotated[int, Field(ge=1)] = 100
+    numerator: Annotated[int, integer(0)]
+    """The number of requests that are mirrored out of every `denominator`."""
+    denominator: Annotated[int, integer(1)] = 100
+    """The number of requests that `numerator` refers to."""
 
 
 class MirrorRef(StrictModel):
-    name: Annotated[Address, _parsed(parse_address)]
+    name: ServiceAddress
+    """The address of the service, such as `orders@3`."""
 
 
 class RequestMirror(StrictModel):
     """A mirror gets copies of requests. Its answers are discarded."""
 
-    backend_ref: Annotated[MirrorRef, _given_as("name")]
-    percent: Annotated[int, Field(ge=0, le=100)] | None = None
+    backend_ref: Annotated[MirrorRef, _given_as(MirrorRef, "name")]
+    """The service that receives the copies."""
+    percent: Annotated[int, integer(0, 100)] | None = None
+    """The percentage of requests to mirror. Default: all."""
     fraction: Fraction | None = None
+    """A finer alternative to `percent`."""
 
     @model_validator(mode="after")
     def _has_one_share(self) -> Self:
@@ -220,19 +235,28 @@ def _origin(text: str) -> str:
 
 class Cors(StrictModel):
     allow_origins: Annotated[tuple[Annotated[Text, AfterValidator(_origin)], ...], Field(min_length=1)]
-    allow_credentials: bool = False
+    """The allowed origins: `https://shop.example`, `https://*.shop.example` or `*`."""
+    allow_credentials: StrictBool = False
+    """Whether browsers may send cookies and credentials. Do not combine it with the origin `*`."""
     allow_methods: tuple[Token, ...] = ("GET", "HEAD", "POST")
+    """The allowed methods. Default: GET, HEAD and POST."""
     allow_headers: tuple[Token, ...] = ()
+    """The allowed request headers."""
     expose_headers: tuple[Token, ...] = ()
-    max_age: Annotated[int, Field(ge=1)] = 5
+    """The response headers that scripts may read."""
+    max_age: Annotated[int, integer(1)] = 5
+    """How long browsers may cache a preflight response, in seconds."""
 
 
 class BackendFilter(StrictModel):
     """One filter: a map with one key, optionally with HTTPRoute's redundant `type`."""
 
     type: Text = ""
+    """Optional. If given, it must name the filter."""
     request_header_modifier: HeaderModifier | None = None
+    """Changes the request headers."""
     response_header_modifier: HeaderModifier | None = None
+    """Changes the response headers."""
 
     @model_validator(mode="after")
     def _one(self) -> Self:
@@ -253,9 +277,13 @@ class BackendFilter(StrictModel):
 
 class Filter(BackendFilter):
     request_redirect: Redirect | None = None
+    """Responds with a redirect instead of forwarding the request."""
     url_rewrite: Rewrite | None = None
+    """Changes the host or path before forwarding."""
     request_mirror: RequestMirror | None = None
+    """Sends copies of requests to another service."""
     cors: Cors | None = None
+    """Allows cross-origin requests from browsers."""
 
 
 def _each_once(filters: Sequence[BackendFilter]) -> Sequence[BackendFilter]:
@@ -266,15 +294,20 @@ def _each_once(filters: Sequence[BackendFilter]) -> Sequence[BackendFilter]:
 
 
 class BackendRef(StrictModel):
-    name: Annotated[Address | None, _parsed(parse_address)]
-    """None (only from Kubernetes) answers 500, as the Gateway API requires for a Service that does not exist."""
-    weight: Annotated[int, Field(ge=0, le=1_000_000)] = 1
+    # A name of None (only from Kubernetes) returns 500, as the Gateway API requires for a Service that does not exist.
+    name: Annotated[Address | None, ADDRESS]
+    """The address of the service, such as `orders` or `orders@^2.1`."""
+    weight: Annotated[int, integer(0, 1_000_000)] = 1
+    """The backend's share of the requests, relative to the other weights."""
     filters: Annotated[tuple[BackendFilter, ...], AfterValidator(_each_once)] = ()
+    """Header filters for this backend only."""
 
 
 class Timeouts(StrictModel):
     request: Duration | None = None
+    """The time limit for the response, including time in the queue. Default: the route policy's, or 30s."""
     backend_request: Duration | None = None
+    """Same as `request`. If both are set, the shorter one applies."""
 
     @property
     def ms(self) -> int | None:
@@ -286,8 +319,10 @@ class Timeouts(StrictModel):
 
 
 class RateLimit(StrictModel):
-    requests: Annotated[int, Field(ge=1)]
-    per: Annotated[Duration, Field(ge=1)]
+    requests: Annotated[int, integer(1)]
+    """The number of requests allowed in each period."""
+    per: Annotated[int, duration("24h", allow_zero=False)]
+    """The period, such as `1m`."""
 
 
 class ClientLimit(RateLimit):
@@ -303,17 +338,26 @@ def _keys(text: str) -> str:
 
 class TokenRules(StrictModel):
     issuer: Text
+    """The required `iss` claim."""
     audiences: tuple[Text, ...] = ()
+    """The accepted values of the `aud` claim. Default: any."""
     jwks: Annotated[Text, AfterValidator(_keys)]
+    """The https URL or the file of the issuer's public keys."""
     claims: dict[Text, FieldName] = Field(default_factory=dict)
+    """The claims that the app receives, and the header for each: `{sub: X-User}`."""
 
 
 class AccessRules(StrictModel):
     networks: tuple[Network, ...] = ()
+    """The allowed client addresses and networks. Others get 403."""
     clients: File | None = None
+    """A file of API keys, with a line `name: key` for each client. Others get 401."""
     tokens: TokenRules | None = None
+    """Accepts bearer tokens (JWT) from this issuer. Others get 401."""
     rate: ClientLimit | None = None
+    """The rate limit for each authenticated client, or for each address without authentication."""
     address_rate: RateLimit | None = None
+    """The rate limit for each client address, applied before authentication."""
 
     @model_validator(mode="after")
     def _has_claims(self) -> Self:
@@ -336,13 +380,21 @@ class Rule(StrictModel):
     """One entry of `rules`."""
 
     name: Text = ""
+    """The name of the rule in metrics."""
     matches: Annotated[tuple[Match, ...], Field(min_length=1)] = (Match(),)
+    """The rule applies to requests that match any entry. Default: all requests."""
     filters: Annotated[tuple[Filter, ...], AfterValidator(_each_once)] = ()
-    backend_refs: tuple[Annotated[BackendRef, _given_as("name")], ...] | None = None
+    """Changes to the request and the response."""
+    backend_refs: tuple[Annotated[BackendRef, _given_as(BackendRef, "name")], ...] | None = None
+    """The services that get the requests: `[orders]`, or `[{name: orders@1, weight: 90}]`."""
     timeouts: Timeouts = Timeouts()
+    """Time limits for the response."""
     mode: AnswerMode = AnswerMode.WAIT
+    """`wait` returns the app's response; `async` returns 202 and a status URL."""
     access: AccessRules | None = None
+    """Who may use this rule. Replaces the route's `access`."""
     max_body: Size | None = None
+    """The largest request body, such as `64KiB`. It cannot exceed MESHQ_MAX_BODY."""
 
     @model_validator(mode="after")
     def _fits_together(self) -> Self:
@@ -377,10 +429,15 @@ class HttpRoute(StrictModel):
     """One entry of `routes`."""
 
     name: Text = ""
+    """The name of the route in metrics and error responses."""
     hostnames: tuple[Hostname, ...] = ()
+    """The hosts of the route, such as `shop.example` or `*.shop.example`. Default: all."""
     access: AccessRules = AccessRules()
+    """Who may use the rules. Default: everyone."""
     listeners: tuple[Text, ...] = ()
+    """The names of the listeners that serve the route. Default: all."""
     rules: Annotated[tuple[Rule, ...], Field(min_length=1)]
+    """The rules that map requests to services."""
 
 
 # --- the ports -----------------------------------------------------------------------------------------------------------
@@ -388,8 +445,11 @@ class HttpRoute(StrictModel):
 
 class Certificate(StrictModel):
     cert: File
+    """The certificate chain: a PEM file, relative to this file."""
     key: File
+    """The private key: a PEM file, relative to this file."""
     client_ca: File | None = None
+    """Requires client certificates from this authority (mutual TLS)."""
 
     @property
     def files(self) -> list[Path]:
@@ -400,11 +460,17 @@ class Listener(StrictModel):
     """One entry of `listeners`."""
 
     name: Text = ""
+    """The name by which routes refer to the listener."""
     port: Port
+    """The TCP port. Listeners with different hostnames may share one."""
     hostname: Hostname = ""
+    """The host of the listener, such as `shop.example` or `*.shop.example`. Default: all other hosts."""
     tls: Certificate | None = None
-    proxy_protocol: bool = False
-    http2: bool | None = None
+    """Serves HTTPS with this certificate."""
+    proxy_protocol: StrictBool = False
+    """Whether each connection begins with a PROXY protocol header. Requires `trustedProxies`."""
+    http2: StrictBool | None = None
+    """Whether clients may use HTTP/2. Default: true with `tls`, otherwise false."""
 
     @property
     def takes_http2(self) -> bool:
@@ -413,24 +479,36 @@ class Listener(StrictModel):
 
 
 class WaitingLimits(StrictModel):
-    waiting: Annotated[int, Field(ge=2, le=1_000_000)] = 10_000
+    waiting: Annotated[int, integer(2, 1_000_000)] = 10_000
+    """The maximum number of requests that wait for a response."""
 
 
 class FromKubernetes(StrictModel):
-    """Takes listeners and routes from Kubernetes objects (meshq/gateway/kube)."""
+    """Takes listeners and routes from Kubernetes objects."""
 
     service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
-    service_per_gateway: bool = False
+    """The gateway's Service, as `namespace/name`."""
+    service_per_gateway: StrictBool = False
+    """Whether each Gateway gets its own Service."""
     ignored_annotations: tuple[Text, ...] = ()
+    """Annotations of other ingress controllers that the gateway may ignore."""
 
 
 class GatewayFile(StrictModel):
+    """The configuration of `meshq gateway`: its ports, and the service that gets each request."""
+
     kubernetes: FromKubernetes | None = None
+    """Reads listeners and routes from Kubernetes objects instead of this file."""
     listeners: Annotated[tuple[Listener, ...], Field(min_length=1)] = (Listener(port=8080),)
+    """The ports to listen on. Default: port 8080."""
     routes: Annotated[tuple[HttpRoute, ...], Field(min_length=1)] = ()
+    """The routes. Required unless `kubernetes` is set."""
     trusted_proxies: tuple[Network, ...] = ()
+    """The addresses of load balancers whose forwarding headers are trusted."""
     limits: WaitingLimits = WaitingLimits()
+    """Limits of the whole gateway."""
     status_path: Annotated[PathText, matching(".*/", "a path that ends with /")] = STATUS_PATH
+    """The path prefix of the status URLs of `mode: async`."""
 
     @property
     def access(self) -> list[AccessRules]:

@@ -1,6 +1,6 @@
-"""`make pages`: write the generated pages."""
+"""`make pages`: write the generated pages and JSON Schemas."""
 
-from scripts.docs import metrics, reference
+from scripts.docs import metrics, reference, schemas
 
-for file, text in (reference.pages() | metrics.pages()).items():
+for file, text in (reference.pages() | metrics.pages() | schemas.pages()).items():
     file.write_text(text)

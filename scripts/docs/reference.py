@@ -13,10 +13,9 @@ from dataclasses import MISSING, fields
 from enum import Enum
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
-from annotated_types import Ge, Le
-from pydantic import BaseModel
+from pydantic import BaseModel, TypeAdapter
 from pydantic_core import PydanticUndefined
 
 from meshq.core.names import EventAddress, Version
@@ -99,14 +98,13 @@ def kind(rule: Any, constraints: Sequence[Any] = ()) -> str:
         return f"map of {kind(arguments[0])} to {kind(arguments[1])}"
     if arguments:  # a value or None
         return kind(arguments[0], constraints)
-    bounds = _bounds(constraints)
+    bounds = _bounds(constraints) if rule is int else ""
     return "port" if bounds.endswith(PORTS) else KINDS[rule] + bounds
 
 
 def _bounds(constraints: Sequence[Any]) -> str:
-    flat = [part for each in constraints for part in getattr(each, "metadata", [each])]
-    least = next((each.ge for each in flat if isinstance(each, Ge)), None)
-    most = next((each.le for each in flat if isinstance(each, Le)), None)
+    schema = TypeAdapter(Annotated[int, None, *constraints]).json_schema()
+    least, most = schema.get("minimum"), schema.get("maximum")
     if most is None:
         return f" from {least}" if least else ""
     return f" up to {most}" if not least else f" from {least} to {most}"
@@ -245,7 +243,8 @@ one.
 ## The sidecar
 
 The sidecar also reads these settings from the YAML file that `MESHQ_CONFIG` names. The names there are in camelCase and without the
-prefix: `MESHQ_APP_PORT` is `appPort`. The environment wins over the file.
+prefix: `MESHQ_APP_PORT` is `appPort`. The environment wins over the file. The file has a
+[JSON Schema](schemas/README.md).
 
 {own}
 
@@ -268,7 +267,7 @@ The smallest file:
 ```
 
 [examples/shop/mesh.yaml](../examples/shop/mesh.yaml) is a longer one with comments. `meshq dev` names every fault in the file at once, with
-its line.
+its line. For completion in an editor, use the [JSON Schema](schemas/README.md).
 
 {head}
 

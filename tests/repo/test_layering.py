@@ -194,6 +194,18 @@ def test_a_library_has_one_owner(library: str) -> None:
     assert not broken, report(broken, f"only {owners[0]} may use {library}")
 
 
+def test_sidecar_imports_neither_pydantic_nor_a_web_framework() -> None:
+    """Each would add 8 MB or more to every pod. Imports inside functions count too."""
+    reached, pending = {"meshq"}, ["meshq_sidecar.__main__"]  # `meshq` loads the SDK only when one of its names is used
+    while pending:
+        module = pending.pop()
+        if module not in reached:
+            reached.add(module)
+            pending += [found.imported for found in imports() if found.importer == module]
+    assert "meshq.core.policy_codec" in reached
+    assert [module for module in reached if within(module, "pydantic", "pydantic_core", "fastapi", "starlette")] == []
+
+
 def test_the_tables_name_what_there_is() -> None:
     named = {*MAY, *ROOTS, *SHARED, *(owner for owners in OWNERS.values() for owner in owners)}
     assert not [name for name in named if not any(within(module, name) for module in FILES)]

@@ -1,9 +1,18 @@
-"""Route policies for tests."""
+"""Route and access policies for tests."""
+
+from typing import Any
 
 from meshq.core.policy import Policy
+from meshq.formats.access_policy import AccessPolicy, parse_access_policy
 from meshq.formats.route_policy import RoutePolicy
+from meshq.formats.yaml_file import Document
 
 
 def parse_policy(service: str, data: object, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:
     """Raises pydantic's ValidationError."""
     return RoutePolicy.model_validate(data).to_policy(service, now_ms=now_ms, previous=previous)
+
+
+def parse_access(data: dict[str, Any]) -> AccessPolicy:
+    """Raises BadSettings."""
+    return parse_access_policy(Document(data))

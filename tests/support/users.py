@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 import redis
 
 from meshq.core.names import OPERATOR
-from meshq.kube.access import Passwords, on_broker, on_redis, parse, redis_user
+from meshq.kube.access import Passwords, on_broker, on_redis, redis_user
+from tests.support.policies import parse_access
 from tests.support.servers.rabbitmq import Cluster
 
 PASSWORDS = Passwords(["0123456789abcdef"])
@@ -22,7 +23,7 @@ class Login(NamedTuple):
 def broker_users(cluster: Cluster, vhost: str, services: Mapping[str, Any], *, alone: bool = False) -> dict[str, Login]:
     """`services` is what the file of `meshq policy` has under that name. The users go with the virtual host. Users belong to the whole
     broker, so they bear its name too, unless this mesh has the broker alone."""
-    wanted = on_broker(parse({"broker": f"amqp://here/{vhost}", "services": services}), PASSWORDS)
+    wanted = on_broker(parse_access({"broker": f"amqp://here/{vhost}", "services": services}), PASSWORDS)
     end = "" if alone else f"-{vhost}"
     for each in wanted["users"]:
         each["name"] += end
@@ -39,7 +40,7 @@ class RedisUsers:
     def __init__(self, url: str, *services: str, mesh: str = MESH, servers: Sequence[str] = ()) -> None:
         """`servers`: the URLs of those of a cluster."""
         self.url = url
-        self._access = parse({"mesh": mesh, "services": dict.fromkeys(services or ["orders"])})
+        self._access = parse_access({"mesh": mesh, "services": dict.fromkeys(services or ["orders"])})
         for server in servers or (url,):
             with redis.Redis.from_url(server) as admin:
                 for user, rules in on_redis(self._access, PASSWORDS, cluster=bool(servers)).items():

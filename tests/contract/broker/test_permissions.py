@@ -19,9 +19,9 @@ from meshq.adapters.clock import SystemClock
 from meshq.core import topology
 from meshq.core.subscriptions import Mode
 from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, REPLIES, RETURN, Topology, delay_key
-from meshq.kube.access import parse
 from meshq.ports import BrokerState, Delivery, Publication, Published
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
+from tests.support.policies import parse_access
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.subscriptions import subscription_topology
 from tests.support.users import broker_users
@@ -571,7 +571,7 @@ async def test_what_it_may_not_publish_is_refused_and_the_rest_goes_on(mesh: Res
 
 
 def test_the_broker_has_the_rights_that_were_rendered(mesh: RestrictedVhost) -> None:
-    (given,) = (each for each in parse({"services": SERVICES}).rights() if each.service == "orders")
+    (given,) = (each for each in parse_access({"services": SERVICES}).rights() if each.service == "orders")
     management, user = mesh.cluster.management, mesh.users["orders"].user
     found = management.request("GET", f"permissions/{mesh.vhost}/{user}")
     assert (found["configure"], found["write"], found["read"]) == (given.configure, given.write, given.read)

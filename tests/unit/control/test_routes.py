@@ -222,6 +222,13 @@ async def test_what_show_prints_set_takes(harness: Harness, tmp_path: Path) -> N
     assert (await harness.cli("route", "show", "-o", "json")).json() == []
 
 
+async def test_errors_in_a_policy_file_are_reported_with_their_lines(harness: Harness) -> None:
+    text = "weights:\n  1: 90\n  2: some\ntiemout: 10s\nscale: {min: true}\n"
+    ran = await harness.cli("route", "set", "orders", "--file", "-", stdin=text)
+    places = [line.split(": ")[2:4] for line in ran.err.splitlines()]
+    assert (ran.code, places) == (1, [["line 3", "weights.2"], ["line 4", "tiemout"], ["line 5", "scale.min"]])
+
+
 async def test_what_the_mesh_refuses_is_1_with_every_fault(harness: Harness) -> None:
     ran = await harness.cli("route", "set", "orders", "--weight", "x=1", "--timeout", "soon")
     assert ran.code == 1

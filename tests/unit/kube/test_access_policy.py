@@ -14,9 +14,11 @@ from meshq.control.app import read_settings
 from meshq.core.definitions import differences, user
 from meshq.core.rights import mesh_rules, service_rules
 from meshq.core.topology import REPLIES
-from meshq.kube.access import MeshAccess, Passwords, for_topology_operator, in_cluster, on_broker, on_redis, parse
+from meshq.formats.access_policy import AccessPolicy
+from meshq.kube.access import Passwords, for_topology_operator, in_cluster, on_broker, on_redis
 from meshq.settings import BadSettings
 from tests.support.kube_schema import faults
+from tests.support.policies import parse_access
 
 FILE: dict[str, Any] = {
     "mesh": "shop",
@@ -32,8 +34,8 @@ FILE: dict[str, Any] = {
 PASSWORDS = Passwords(["0123456789abcdef"])
 
 
-def access(**other: Any) -> MeshAccess:
-    return parse({**FILE, **other})
+def access(**other: Any) -> AccessPolicy:
+    return parse_access({**FILE, **other})
 
 
 def test_each_service_gets_a_secret_in_its_namespace() -> None:
@@ -145,25 +147,25 @@ def test_redis_takes_the_passwords_of_both_secrets_while_one_follows_the_other()
 @pytest.mark.parametrize(
     ("other", "said"),
     [
-        ({"services": {}}, "services: list the services"),
+        ({"services": {}}, "services: is empty"),
         (
             {"services": {"a": {"calls": ["ordres"]}, "orders": {}}},
-            "services.a.calls: there is no service 'ordres' here; did you mean orders?",
+            "services.a.calls[0]: there is no service 'ordres' here; did you mean orders?",
         ),
         (
             {"services": {"a": {"calls": "orders"}, "orders": {}}},
             'services.a.calls: give a list such as [billing], or "*" for all',
         ),
-        ({"services": {"a": {"call": []}}}, "services.a.call: there is no such field"),
+        ({"services": {"a": {"call": []}}}, "services.a.call: no such key; did you mean calls?"),
         ({"services": {"A": {}}}, "services.A: 'A' is not a service name"),
         ({"services": {"a": {"publishes": ["a..b"]}}}, "neither an event nor a pattern"),
-        ({"services": {"a": {"answers": "yes"}}}, "services.a.answers: give true if"),
-        ({"services": {"a": {"from": [{"queue": "meshq.x"}]}}}, "services.a.from: meshq.x belongs to the mesh"),
-        ({"services": {"a": {"to": {"stream": "x"}}}}, "services.a.to: give a queue or an exchange"),
+        ({"services": {"a": {"answers": "yes"}}}, "services.a.answers: give true or false"),
+        ({"services": {"a": {"from": [{"queue": "meshq.x"}]}}}, "services.a.from[0]: meshq.x belongs to the mesh"),
+        ({"services": {"a": {"to": {"stream": "x"}}}}, "give a queue or an exchange"),
         ({"services": {"meshq-control": {}}}, "is the user of the control API"),
         ({"broker": "amqp://ada:secret@rabbit"}, "broker: leave user and password out"),
         ({"registry": "http://x"}, "registry: give a URL that begins with redis://"),
-        ({"network": {"broker": []}}, "or pods cannot reach them"),
+        ({"network": {"broker": []}}, "network.registry: is required"),
         ({"services": {"a": {"namespace": "Back"}}}, "services.a.namespace: 'Back' is not a name"),
         ({"mesh": "My mesh"}, "mesh: 'My mesh' is not a name"),
     ],
@@ -178,6 +180,20 @@ def test_what_is_wrong_is_said_with_its_place(other: dict[str, Any], said: str) 
 def render(*arguments: str, secret: str = "0123456789abcdef", **other: Any) -> Any:
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": secret})
     return runner.invoke(app, ["policy", "render", "-", *arguments], input=json.dumps({**FILE, **other}))
+
+
+def test_every_error_in_the_file_is_reported_with_its_line() -> None:
+    text = "services:\n  orders:\n    calls: [biling]\n    publishes: [a..b]\n  billing: {answer: true}\nbroker: x\n"
+    result = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"}).invoke(
+        app, ["policy", "render", "-"], input=text
+    )
+    assert (result.exit_code, re.findall(r"line (\d+)", result.stderr)) == (64, ["3", "4", "5", "6"])
+
+
+@pytest.mark.parametrize("empty", [None, []])
+def test_empty_key_allows_nothing(empty: object) -> None:
+    explicit = access(services={"orders": dict.fromkeys(["calls", "publishes", "subscribes", "logs", "from"], empty)})
+    assert list(explicit.rights()) == list(access(services={"orders": None}).rights())
 
 
 def test_render_prints_for_each_who_reads_it() -> None:

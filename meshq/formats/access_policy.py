@@ -1,0 +1,178 @@
+"""The access policy: the file of `meshq policy`, which lists the calls, events and subscriptions of each service."""
+
+from collections.abc import Iterator
+from difflib import get_close_matches
+from typing import Annotated, Any
+from urllib.parse import unquote, urlsplit
+
+from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, ValidationInfo, WithJsonSchema
+
+from meshq.core.names import OPERATOR
+from meshq.core.rights import Rights, check_event_pattern, rights
+from meshq.core.subscription_parsing import parse_existing
+from meshq.core.subscriptions import Existing
+from meshq.formats.model import StrictModel
+from meshq.formats.types import MeshName, ServiceName, matching
+from meshq.formats.yaml_file import Document
+
+ALL = "*"
+
+
+def _source_schema(kind: str, **optional: dict[str, Any]) -> dict[str, Any]:
+    properties = {kind: {"type": "string", "description": f"The name of the {kind}."}, **optional}
+    return {"type": "object", "properties": properties, "required": [kind], "additionalProperties": False}
+
+
+QUEUE_SCHEMA = _source_schema("queue")
+EXCHANGE_SCHEMA = _source_schema("exchange", key={"type": "string", "description": "The routing key or its pattern."})
+STREAM_SCHEMA = _source_schema("stream", offset={"description": "`first`, `next`, an offset, or an RFC 3339 time."})
+
+
+def _names_or_all(value: Any) -> Any:
+    if value == ALL:
+        return None
+    if not isinstance(value, list | None):
+        raise ValueError('give a list such as [billing], or "*" for all')  # noqa: TRY004 - as pydantic requires
+    return value or []  # an empty key allows nothing, like a missing one
+
+
+def _as_list(value: Any) -> Any:
+    return [value] if isinstance(value, dict) else [] if value is None else value
+
+
+def _destination(value: Any) -> Existing:
+    destination = parse_existing(value)
+    if destination.stream:
+        raise ValueError('give a queue or an exchange, as in {exchange: shop, key: "order.*"}')
+    return destination
+
+
+def _check_listed(service: str, info: ValidationInfo) -> str:
+    listed = info.context or ()
+    if service not in listed:
+        close = get_close_matches(service, listed, n=1)
+        hint = f"did you mean {close[0]}?" if close else "give it an entry of its own, as short as `{}`"
+        raise ValueError(f"there is no service {service!r} here; {hint}")
+    return service
+
+
+def _check_not_operator(service: str) -> str:
+    if service == OPERATOR:
+        raise ValueError(f"{OPERATOR} is the user of the control API, and is added for you")
+    return service
+
+
+def _server_url(scheme: str) -> BeforeValidator:
+    def check(url: Any) -> str:
+        """Errors never quote the URL, which may contain a password."""
+        if url in (None, ""):
+            return ""
+        if not isinstance(url, str) or url.partition("://")[0].partition("+")[0] not in (scheme, f"{scheme}s"):
+            raise ValueError(f"give a URL that begins with {scheme}://")
+        if "@" in url:
+            raise ValueError("leave user and password out, each service gets its own")
+        return url
+
+    return BeforeValidator(check, json_schema_input_type=Annotated[str, Field(pattern=f"^({scheme}[^@]*)?$")] | None)
+
+
+_All = Annotated[str, WithJsonSchema({"const": ALL})]
+_Empty = Annotated[dict[str, Any], Field(max_length=0)]
+_NamesOrAll = BeforeValidator(_names_or_all, json_schema_input_type=list[str] | _All | None)
+EventPattern = Annotated[str, AfterValidator(check_event_pattern)]
+Namespace = Annotated[
+    str, matching("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "a name of lower-case letters, digits and hyphens")
+]
+Source = Annotated[
+    Existing,
+    BeforeValidator(parse_existing),
+    WithJsonSchema({"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA, STREAM_SCHEMA]}),
+]
+Destination = Annotated[
+    Existing, BeforeValidator(_destination), WithJsonSchema({"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA]})
+]
+Sources = Annotated[tuple[Source, ...], BeforeValidator(_as_list, list[Source] | Source | None)]
+Destinations = Annotated[tuple[Destination, ...], BeforeValidator(_as_list, list[Destination] | Destination | None)]
+Peers = list[dict[str, Any]]
+
+
+class ServiceAccess(StrictModel):
+    """The permissions of one service. Anything that is not listed is denied."""
+
+    # None in the first three fields stands for "*".
+    calls: Annotated[tuple[Annotated[str, AfterValidator(_check_listed)], ...] | None, _NamesOrAll] = ()
+    """The services that it may call, or `"*"` for all. Each needs an entry in `services`."""
+    publishes: Annotated[tuple[EventPattern, ...] | None, _NamesOrAll] = ()
+    """The events that it may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
+    subscribes: Annotated[tuple[EventPattern, ...] | None, _NamesOrAll] = ()
+    """The events that it may subscribe to, as names or patterns such as `payments.#`, or `"*"` for all."""
+    logs: tuple[EventPattern, ...] | None = None
+    """The events whose log it keeps (MESHQ_LOG_EVENTS)."""
+    takes: Sources = Field((), alias="from")
+    """The queues, exchanges and streams of external AMQP clients that it may consume from."""
+    sends: Destinations = Field((), alias="to")
+    """The queues and exchanges of external AMQP clients that it may publish to."""
+    answers: StrictBool = False
+    """Whether it may reply to external AMQP clients, which set `reply_to`."""
+    namespace: Namespace | None = None
+    """The Kubernetes namespace of its pods. Default: the `namespace` at the top of the file."""
+
+
+class Network(StrictModel):
+    """The destinations that pods with a sidecar may reach, each as a list of NetworkPolicy peers."""
+
+    broker: Peers
+    """The RabbitMQ nodes: `[{podSelector: {matchLabels: {app: rabbitmq}}}]`."""
+    registry: Peers
+    """The Redis servers."""
+    dns: Peers | None = None
+    """The DNS servers. Default: the `kube-system` namespace."""
+
+
+class AccessPolicy(StrictModel):
+    """The access policy of a mesh: which services may call which, and which events they may publish and receive."""
+
+    mesh: MeshName = "default"
+    """The name of the mesh."""
+    namespace: Namespace = "default"
+    """The Kubernetes namespace of the services that specify none."""
+    broker: Annotated[str, _server_url("amqp")] = ""
+    """The URL at which pods reach RabbitMQ, without credentials: `amqp://rabbitmq.infra`."""
+    registry: Annotated[str, _server_url("redis")] = ""
+    """The URL at which pods reach Redis, without credentials: `redis://redis.infra`."""
+    services: dict[
+        Annotated[ServiceName, AfterValidator(_check_not_operator)],
+        Annotated[ServiceAccess, BeforeValidator(lambda entry: {} if entry is None else entry, ServiceAccess | None)],
+    ] = Field(min_length=1)
+    """The permissions of each service, by service name: `{orders: {calls: [billing]}}`."""
+    network: Annotated[
+        Network | None,
+        BeforeValidator(lambda value: None if value == {} else value, Network | _Empty | None),
+    ] = None
+    """The peers for the NetworkPolicy. Without this key, no NetworkPolicy is rendered."""
+
+    @property
+    def vhost(self) -> str:
+        return unquote(urlsplit(self.broker).path.strip("/")) or self.mesh
+
+    def rights(self) -> Iterator[Rights]:
+        for name, service in self.services.items():
+            callers = [other for other, each in self.services.items() if each.calls is None or name in each.calls]
+            yield rights(
+                name,
+                may_call=service.calls,
+                called_by=[*callers, OPERATOR],
+                may_publish=service.publishes,
+                may_subscribe=service.subscribes,
+                logs=service.logs or (),
+                takes=service.takes,
+                sends=service.sends,
+                answers=service.answers,
+            )
+
+
+def parse_access_policy(document: Document) -> AccessPolicy:
+    """Raises BadSettings with every error."""
+    services = document.at("services")
+    listed = [str(name) for name in services] if isinstance(services, dict) else []
+    return document.validate(AccessPolicy, document.at(), context=listed)

@@ -1,0 +1,186 @@
+"""Generates docs/schemas/: a JSON Schema for each configuration file format."""
+
+import json
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, TypeAdapter
+from pydantic.json_schema import GenerateJsonSchema
+from pydantic_core import core_schema
+
+from meshq.core import sinks, subscription_parsing
+from meshq.core.subscriptions import Mode
+from meshq.dev.meshfile import MeshFile
+from meshq.formats.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SCHEMA, AccessPolicy
+from meshq.formats.route_policy import Retry, RoutePolicy
+from meshq.formats.types import Size
+from meshq.gateway.config import GatewayFile
+from meshq.settings.rules import RULES, camel_case, variable_of
+from meshq.settings.values import Settings
+from scripts.docs.reference import ROOT, meanings
+
+Schema = dict[str, Any]
+DIRECTORY = ROOT / "docs" / "schemas"
+
+
+class _ForEditors(GenerateJsonSchema):
+    def field_title_should_be_set(self, schema: Any) -> bool:
+        return False
+
+    def default_schema(self, schema: core_schema.WithDefaultSchema) -> Schema:
+        """Editors insert the default, so omit those that stand for "not set" or are not in their written form."""
+        default = schema.get("default")
+        if isinstance(default, int | str | Enum) and default != "":
+            return super().default_schema(schema)
+        return self.generate_inner(schema["schema"])
+
+
+class _WithoutNull(_ForEditors):
+    """For gateway.yaml, in which a key without a value is an error."""
+
+    def nullable_schema(self, schema: core_schema.NullableSchema) -> Schema:
+        return self.generate_inner(schema["schema"])
+
+
+def _from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _ForEditors) -> Schema:
+    return model.model_json_schema(schema_generator=generator)
+
+
+# The sidecar parses its settings and subscriptions without pydantic, so their schemas are assembled here. They check
+# keys and types, and leave the syntax of text values to the sidecar.
+
+
+def _object(keys: tuple[str, ...], required: list[str], **properties: Schema) -> Schema:
+    """Takes the keys from the parser, so that a new key without a schema is an error."""
+    described = {key: properties[key] for key in keys}
+    return {"type": "object", "properties": described, "required": required, "additionalProperties": False}
+
+
+def _optional(kind: str, description: str) -> Schema:
+    return {"type": [kind, "null"], "description": description}
+
+
+def _list_or_text(item: Schema) -> Schema:
+    return {"type": ["array", "string"], "items": item}
+
+
+_CELERY = _optional("boolean", "Whether the messages are Celery tasks.")
+_DESTINATION = {"anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA], "description": "The external queue or exchange."}
+_SUBSCRIPTION = _object(
+    subscription_parsing.KEYS,
+    ["path"],
+    name=_optional("string", "The name of the subscription. Default: derived from the event."),
+    event=_optional("string", "The event: `payments.settled` or `payments.settled@2`."),
+    events=_optional("string", "A pattern of events: `payments.*`."),
+    path={"type": "string", "description": "The path to which the sidecar posts each message."},
+    mode={"enum": [*(mode.value for mode in Mode), None], "description": "How instances share the messages."},
+    filter=_optional("object", "Header names and the value that each must have."),
+    method={"enum": [*subscription_parsing.METHODS, None], "description": "The HTTP method for external messages."},
+    answers=_optional("boolean", "Whether the response is published to the `reply_to` of an external message."),
+    celery=_CELERY,
+    deadLetters={
+        "anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA, {"type": "null"}],
+        "description": "The external queue or exchange for dead letters.",
+    },
+    **{
+        "from": {
+            "anyOf": [QUEUE_SCHEMA, EXCHANGE_SCHEMA, STREAM_SCHEMA, {"type": ["string", "integer", "null"]}],
+            "description": "An external queue, exchange or stream. With `mode: replay`, the start: `first`, `next`, an "
+            "offset or an RFC 3339 time.",
+        }
+    },
+) | {"type": ["object", "string"]}  # the string is the short form, name:event@1=/path
+_SINK = _object(
+    sinks.EVENT_KEYS,
+    ["event", "to"],
+    event={"type": "string", "description": "The event to publish outside the mesh."},
+    to=_DESTINATION,
+    cloudEvents=_optional("boolean", "Whether the messages carry CloudEvents attributes."),
+    celery=_CELERY,
+)
+_WORKER = _object(
+    sinks.WORKER_KEYS,
+    ["service", "to"],
+    service={"type": "string", "description": "The service name by which the app calls the external worker."},
+    to=_DESTINATION,
+    celery=_CELERY,
+)
+_RETRY_KEYS = {key: {"description": field.description} for key, field in Retry.model_fields.items()}
+_SCALARS = {"type": ["array", "string", "integer"], "items": {"type": ["string", "integer"]}}
+_BY_KIND: dict[str, Schema] = {
+    "text": {"type": "string"},
+    "path": {"type": "string"},
+    "version": {"type": "string"},
+    "port": {"type": ["integer", "string"], "minimum": 0, "maximum": 65535},
+    "number": {"type": ["integer", "string"], "minimum": 1},
+    "duration": {"type": ["string", "number"], "examples": ["10s"]},
+    "size": TypeAdapter(Size).json_schema(),
+    "`0` or `1`": {"type": ["boolean", "integer", "string"]},
+    "list": _SCALARS,
+    "list of subscriptions": _list_or_text({"$ref": "#/$defs/Subscription"}),
+    "list of events and exchanges": _list_or_text(_SINK),
+    "list of services and queues": _list_or_text(_WORKER),
+    "map": {"type": ["object", "string"], "additionalProperties": {"type": "string"}},
+    "attempts and delays": _object(tuple(_RETRY_KEYS), [], **_RETRY_KEYS) | {"type": ["object", "string", "integer"]},
+}
+"""By `SettingRule.kind`, or by its first word."""
+
+
+def _setting(kind: str) -> Schema:
+    """A setting that is null or "" counts as not set."""
+    if kind.startswith("`") and kind not in _BY_KIND:
+        return {"enum": [*kind.replace("`", "").split(", "), "", None]}
+    schema = _BY_KIND.get(kind) or _BY_KIND[kind.split()[0]]
+    types = schema["type"]
+    return schema | {"type": [*([types] if isinstance(types, str) else types), "null"]}
+
+
+def _settings() -> Schema:
+    meaning = meanings(Settings)
+    properties = {
+        camel_case(name): _setting(rule.kind) | {"description": f"{meaning[name]} ({variable_of(name)})"}
+        for name, rule in RULES.items()
+    }
+    return {"type": ["object", "null"], "properties": properties, "additionalProperties": False}
+
+
+def _sidecar() -> Schema:
+    description = "The sidecar's settings file, named by MESHQ_CONFIG. Environment variables take precedence."
+    return {"description": description, **_settings(), "$defs": {"Subscription": _SUBSCRIPTION}}
+
+
+def _mesh() -> Schema:
+    schema = _from_model(MeshFile)
+    schema["$defs"]["Subscription"] = _SUBSCRIPTION
+    app = schema["properties"]["apps"]["items"]["properties"]
+    app["sidecar"] |= _settings()
+    app["subscribe"] |= {"type": ["array", "null"], "items": {"$ref": "#/$defs/Subscription"}}
+    return schema
+
+
+def _unwrap_descriptions(node: Schema) -> Schema:
+    """Removes the line breaks of docstrings."""
+    description = node.get("description")
+    return node | {"description": " ".join(description.split())} if isinstance(description, str) else node
+
+
+def pages() -> dict[Path, str]:
+    """File -> its content."""
+    schemas = {
+        "mesh": _mesh(),
+        "gateway": _from_model(GatewayFile, _WithoutNull),
+        "route-policy": _from_model(RoutePolicy),
+        "access-policy": _from_model(AccessPolicy),
+        "sidecar": _sidecar(),
+    }
+    files = {}
+    for name, schema in schemas.items():
+        header = {
+            "$schema": GenerateJsonSchema.schema_dialect,
+            "$comment": "Generated by `make pages`. Do not edit.",
+            "title": f"meshq {name.replace('-', ' ')} file",
+        }
+        content = json.loads(json.dumps(header | schema | header), object_hook=_unwrap_descriptions)
+        files[DIRECTORY / f"{name}.schema.json"] = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
+    return files
