@@ -25,7 +25,7 @@ DEADLINE = 300.0
 
 
 def app(url: str, tally: Tally | None) -> Service:
-    service = Service("echo", version="1.0.0", mesh=Mesh(url, link=True))
+    service = Service("echo", version="1.0.0", mesh=Mesh(url))
 
     @service.post("/echo")
     async def echo(body: dict[str, Any]) -> dict[str, Any]:
@@ -52,7 +52,7 @@ async def serve(url: str, count: int) -> None:
 
 
 async def call(url: str, concurrency: int, seconds: float) -> None:
-    async with Mesh(url, link=True) as mesh:
+    async with Mesh(url) as mesh:
 
         async def one() -> None:
             if await mesh.call(ADDRESS, OPERATION, VALUE, returns=dict) != VALUE:
@@ -63,7 +63,7 @@ async def call(url: str, concurrency: int, seconds: float) -> None:
 
 async def publish(url: str, concurrency: int, seconds: float, batch: int) -> None:
     events = [VALUE] * batch
-    async with Mesh(url, link=True) as mesh:
+    async with Mesh(url) as mesh:
 
         async def many() -> None:
             fates = await mesh.publish_many(EVENT, events)

@@ -11,11 +11,7 @@ __version__ = "0.1.0"
 
 if TYPE_CHECKING:
     from meshq.core.errors import Code as Code
-    from meshq.sdk.context import Context as Context
-    from meshq.sdk.context import SyncContext as SyncContext
-    from meshq.sdk.dispatch import CallNext as CallNext
     from meshq.sdk.events import Published as Published
-    from meshq.sdk.handlers import Depends as Depends
     from meshq.sdk.mesh import Mesh as Mesh
     from meshq.sdk.problem import AppError as AppError
     from meshq.sdk.problem import CallError as CallError
@@ -23,8 +19,10 @@ if TYPE_CHECKING:
     from meshq.sdk.problem import Problem as Problem
     from meshq.sdk.reply import Reply as Reply
     from meshq.sdk.retrying import Retry as Retry
-    from meshq.sdk.router import Router as Router
+    from meshq.sdk.server import run as run
+    from meshq.sdk.service import Context as Context
     from meshq.sdk.service import Service as Service
+    from meshq.sdk.service import SyncContext as SyncContext
     from meshq.sdk.sync import SyncMesh as SyncMesh
     from meshq.sdk.sync import SyncTicket as SyncTicket
     from meshq.sdk.ticket import Ticket as Ticket
@@ -34,24 +32,22 @@ if TYPE_CHECKING:
 _WHERE = {
     "AppError": "meshq.sdk.problem",
     "CallError": "meshq.sdk.problem",
-    "CallNext": "meshq.sdk.dispatch",
     "Code": "meshq.core.errors",
-    "Context": "meshq.sdk.context",
-    "Depends": "meshq.sdk.handlers",
+    "Context": "meshq.sdk.service",
     "Mesh": "meshq.sdk.mesh",
     "MeshError": "meshq.sdk.problem",
     "Problem": "meshq.sdk.problem",
     "Published": "meshq.sdk.events",
     "Reply": "meshq.sdk.reply",
     "Retry": "meshq.sdk.retrying",
-    "Router": "meshq.sdk.router",
     "Service": "meshq.sdk.service",
     "ServiceView": "meshq.sdk.views",
-    "SyncContext": "meshq.sdk.context",
+    "SyncContext": "meshq.sdk.service",
     "SyncMesh": "meshq.sdk.sync",
     "SyncTicket": "meshq.sdk.sync",
     "Ticket": "meshq.sdk.ticket",
     "VersionView": "meshq.sdk.views",
+    "run": "meshq.sdk.server",
 }
 
 __all__ = ["__version__", *_WHERE]  # noqa: PLE0604 - names too

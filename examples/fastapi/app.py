@@ -1,19 +1,17 @@
-"""boxoffice: a FastAPI app that other services of the mesh can call.
+"""boxoffice: a FastAPI app whose routes serve both people and other services.
 
-POST /bookings, DELETE /bookings/{id} and GET /news are for people, at the app's port, and for other services.
-GET /bookings is for other services only.
+`Service` is a subclass of `FastAPI` that adds event handlers (`app.on`) and a mesh client (`app.mesh`).
 """
 
 from itertools import count
 
-from fastapi import FastAPI, HTTPException, Request
+from fastapi import HTTPException, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel
 
 from meshq import CallError, Service
 
-boxoffice = Service("boxoffice", version="1.0.0")
-app = FastAPI(title="Box office", lifespan=boxoffice.serving)  # needs a sidecar: `meshq dev`
+app = Service("boxoffice", version="1.0.0")  # needs a sidecar: `meshq dev`
 
 
 class Booking(BaseModel):
@@ -39,7 +37,7 @@ async def call_failed(_: Request, error: CallError) -> JSONResponse:
 
 @app.post("/bookings", status_code=201)
 async def book(booking: Booking) -> dict[str, int]:
-    seats = await boxoffice.mesh.call("seats", "POST /take", booking, returns=SeatsLeft, timeout=5)
+    seats = await app.mesh.call("seats", "POST /take", booking, returns=SeatsLeft, timeout=5)
     booking_id = next(booking_ids)
     bookings[booking_id] = booking
     return {"booking": booking_id, "left": seats.left}
@@ -52,7 +50,7 @@ async def cancel(booking_id: int) -> dict[str, int]:
         raise HTTPException(404, "no such booking")
     try:
         # `send` does not wait for an answer: if seats is down, it gets this when it is back.
-        await boxoffice.mesh.send("seats", "POST /give-back", booking)
+        await app.mesh.send("seats", "POST /give-back", booking)
     except CallError:
         bookings[booking_id] = booking  # it can be cancelled again
         raise
@@ -64,11 +62,11 @@ async def latest() -> list[str]:
     return news
 
 
-@boxoffice.get("/bookings")
+@app.get("/bookings")
 async def booked(show: str) -> dict[str, int]:
     return {"booked": sum(booking.count for booking in bookings.values() if booking.show == show)}
 
 
-@boxoffice.on("seats.freed", mode="broadcast")  # an event of seats, for every replica and not for one of them
+@app.on("seats.freed", mode="broadcast")  # an event of seats, for every replica and not for one of them
 async def freed(seats: SeatsLeft) -> None:
     news.append(f"{seats.show}: {seats.left} seats to have")

@@ -10,9 +10,11 @@ registry: embedded
 apps:
   - service: boxoffice     # sidecar on 3600
     version: 1.0.0
-    # People are at http://localhost:8000. Requests of the mesh without a `@boxoffice` handler go to the FastAPI routes there.
+    # People and the sidecar both reach the app at http://localhost:8000.
     command: exec uvicorn app:app --port $PORT --log-level warning
     port: 8000
+    sidecar:
+      appToken: change-me  # the app accepts events only with this token, which the sidecar sends
 
   - service: seats         # sidecar on 3610
     version: 1.0.0

@@ -1,18 +1,14 @@
 """guestbook: a Flask app that asks another service which words are rude.
 
-Other services can call its handlers below /mesh. So can anybody who reaches port 8000.
+Its views serve both people and other services. The sidecar posts events to the view that mesh.yaml names.
 """
 
 from flask import Flask, abort, request
-from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
-from meshq import CallError, Service, SyncMesh
+from meshq import CallError, SyncMesh
 
 app = Flask(__name__)
 mesh = SyncMesh()
-guestbook = Service("guestbook", version="1.0.0")
-handlers = guestbook.wsgi()
-app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/mesh": handlers})
 entries: list[str] = []
 
 
@@ -34,17 +30,13 @@ def write() -> tuple[dict[str, str], int]:
     return {"written": text}, 201
 
 
-@guestbook.get("/count")
+@app.get("/count")
 def count() -> dict[str, int]:
     return {"entries": len(entries)}
 
 
-@guestbook.on("words.banned", mode="broadcast")  # an event of words, for every replica and not for one of them
-def erase(event: dict[str, str]) -> None:
-    entries[:] = [entry for entry in entries if event["word"] not in entry.lower().split()]
-
-
-def create_app() -> Flask:
-    """For gunicorn: the app once it gets its events. Waits for a sidecar, at most 60 s."""
-    handlers.subscribe("/mesh")
-    return app
+@app.post("/on/banned")
+def erase() -> tuple[str, int]:
+    word = request.get_json()["word"]
+    entries[:] = [entry for entry in entries if word not in entry.lower().split()]
+    return "", 204

@@ -11,7 +11,7 @@ def check(entry: dict[str, str]) -> dict[str, list[str]]:
     return {"rude": sorted(rude & set(entry["text"].lower().split()))}
 
 
-@words.put("/rude/{word}")
+@words.put("/rude/{word}", status_code=204)
 async def ban(word: str) -> None:
     rude.add(word.lower())
     await words.mesh.publish("words.banned", {"word": word.lower()})

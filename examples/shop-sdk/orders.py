@@ -3,28 +3,29 @@
 import secrets
 from typing import Annotated
 
-from pydantic import Field
+from fastapi import Query, Response
 from shop import NewOrder, Order
 
-from meshq import Problem, Reply, Service
+from meshq import Problem, Service
 
 orders = Service("orders", version="1.4.2")
 placed: dict[str, Order] = {}
 
 
-@orders.post("/orders")
-async def place(new: NewOrder) -> Reply[Order]:
+@orders.post("/orders", status_code=201)
+async def place(new: NewOrder, response: Response) -> Order:
     order_id = f"1-{secrets.token_hex(8)}"  # orders 2 has others, which begin with 2-
     order = Order(id=order_id, total_cents=new.quantity * new.unit_cents, **new.model_dump())
     placed[order_id] = order
     if len(placed) > 10_000:
         del placed[next(iter(placed))]  # the oldest
     await orders.mesh.publish("orders.placed", order)
-    return Reply(order, status=201, headers={"Location": f"/orders/{order_id}"})
+    response.headers["Location"] = f"/orders/{order_id}"
+    return order
 
 
 @orders.get("/orders")
-async def newest(limit: Annotated[int, Field(ge=1, le=100)] = 20) -> dict[str, object]:
+async def newest(limit: Annotated[int, Query(ge=1, le=100)] = 20) -> dict[str, object]:
     return {"orders": list(reversed(placed.values()))[:limit], "count": len(placed)}
 
 

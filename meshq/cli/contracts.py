@@ -43,7 +43,7 @@ def _import_app(name: str) -> Any:
     if not re.fullmatch(r"[\w.]+:[\w.]+", name):
         raise _invalid(f"{name!r} does not name a module and an object in it, such as shop.orders:app")
     sys.path.insert(0, str(Path.cwd()))
-    with patch("meshq.Service.run"):  # a module may end with an unguarded `service.run()`
+    with patch("meshq.Service.run"), patch("meshq.run"):  # a module may end with an unguarded `run`
         try:
             app = pkgutil.resolve_name(name)
         except (Exception, SystemExit) as error:  # runs the application's code

@@ -9,12 +9,11 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import cache, partial
-from types import UnionType
-from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
+from typing import Any, NamedTuple
 
 import msgpack
 
-from meshq.sdk.problem import INVALID, UNPROCESSABLE, Problem
+from meshq.sdk.problem import INVALID, UNPROCESSABLE, Problem, validation_summary
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"
@@ -36,15 +35,12 @@ class Encoded(NamedTuple):
 
 
 class Invalid(Problem):
-    """A body or a parameter failed validation."""
+    """A body failed validation."""
 
 
 def invalid_fields(faults: list[dict[str, Any]]) -> Invalid:
     """Each fault has `loc`, `msg` and `type`, as in pydantic. The detail names the first."""
-    first = faults[0]
-    place = ".".join(map(str, first["loc"])) or "the body"
-    more = f", and {len(faults) - 1} more" if len(faults) > 1 else ""
-    return Invalid(INVALID, f"{place}: {first['msg']}{more}", status=UNPROCESSABLE, fields={"errors": faults})
+    return Invalid(INVALID, validation_summary(faults), status=UNPROCESSABLE, fields={"errors": faults})
 
 
 def is_msgpack(content_type: str) -> bool:
@@ -82,39 +78,6 @@ def encoding_type(value: Any, content_type_header: bytes | None) -> str | None:
     if content_type_header is None or isinstance(value, bytes | str | None):
         return None
     return MSGPACK if is_msgpack(content_type_header.decode("latin-1")) else JSON
-
-
-def encode_answer(value: Any, content_type: str | None, declared: Any) -> Encoded:
-    """Encode a handler's result as its declared return type; extra fields of a subclass or a dict are dropped. Raises
-    TypeError if the result is not of that type.
-
-    >>> encode_answer({"a": "1"}, None, dict[str, int])
-    Encoded(body=b'{"a":1}', content_type='application/json')
-    """
-    if declared is None:
-        return Encoded(None, "")
-    if declared is Any or type(value) is declared:
-        return encode(value, content_type)
-    from pydantic import ValidationError
-
-    adapter = adapter_of(declared)
-    try:
-        value = adapter.validate_python(value, from_attributes=True)
-    except ValidationError as error:
-        raise TypeError(f"the handler says that it returns {declared}, and did not: {error}") from None
-    if value is None or isinstance(value, str | bytes):
-        return encode(value, content_type)
-    if content_type is not None and is_msgpack(content_type):
-        return Encoded(_packed(adapter.dump_python(value, by_alias=True)), content_type)
-    return Encoded(_dumped(value, declared), content_type or JSON)
-
-
-@cache
-def says_nothing(declared: Any) -> bool:
-    """Whether the type admits any value, or any dict or list."""
-    return declared in (Any, object) or (
-        get_origin(declared) in (dict, list) and all(each is str or says_nothing(each) for each in get_args(declared))
-    )
 
 
 def to_json(value: Any) -> bytes:
@@ -189,35 +152,6 @@ def decode(body: bytes | None, content_type: str, wanted: Any) -> Any:
     raise Invalid(INVALID, detail, status=UNSUPPORTED)
 
 
-def convert(given: list[str], wanted: Any, name: str) -> Any:
-    """Convert a path or query parameter; a query may repeat a parameter. Raises Invalid."""
-    if wanted is str or wanted is Any:
-        return given[-1]
-    item = item_of(wanted)
-    if item is None:
-        adapter = adapter_of(wanted)
-        return _checked(lambda: adapter.validate_strings(given[-1]), name)
-    items = [convert([each], item, name) for each in given]
-    adapter = adapter_of(wanted)
-    return _checked(lambda: adapter.validate_python(items), name)
-
-
-@cache
-def item_of(wanted: Any) -> Any:
-    """The item type of a list, set or tuple; None for other types. Looks through `Annotated` and `| None`."""
-    origin, inner = get_origin(wanted), get_args(wanted)
-    if origin is Annotated:
-        return item_of(inner[0])
-    if origin in (Union, UnionType):
-        return next((item for item in map(item_of, inner) if item is not None), None)
-    if wanted in _SEVERAL:
-        return str
-    return inner[0] if origin in _SEVERAL else None
-
-
-_SEVERAL = (list, set, frozenset, tuple)
-
-
 def _validated(wanted: Any, value: Any) -> Any:
     if wanted is Any or type(value) is wanted:
         return value
@@ -230,7 +164,7 @@ def _is_malformed(invalid: Invalid) -> bool:
     return errors is None or errors[0]["type"] == "json_invalid"
 
 
-def _checked(validate: Callable[[], Any], *where: str) -> Any:
+def _checked(validate: Callable[[], Any]) -> Any:
     try:
         return validate()
     except ValueError as error:
@@ -239,7 +173,7 @@ def _checked(validate: Callable[[], Any], *where: str) -> Any:
         if not isinstance(error, ValidationError):
             raise
         faults = [
-            {"loc": [*where, *fault["loc"]], "msg": fault["msg"], "type": fault["type"]}
+            {"loc": list(fault["loc"]), "msg": fault["msg"], "type": fault["type"]}
             for fault in error.errors(include_url=False, include_context=False, include_input=False)
         ]
         raise invalid_fields(faults) from None

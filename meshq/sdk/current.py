@@ -10,12 +10,13 @@ that call is made anew; its key travels with the message, in `Meshq-Again`.
 """
 
 import asyncio
+import inspect
+import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, wraps
-from inspect import CORO_CREATED, getcoroutinestate
 from types import CoroutineType
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -75,12 +76,6 @@ class Nested:
         anew = self._anew[key]
         return f"{key}+{anew}" if anew else key
 
-    def count_from(self, before: Counter[str] | None) -> Counter[str]:
-        """Count as if only the calls in `before` had been made (None: all calls so far). Returns that count."""
-        before = self._count if before is None else before
-        self._count = before.copy()
-        return before
-
     @cached_property
     def _scope(self) -> bytes:
         """The identity of the message. A caller's key counts only for that caller and its principal."""
@@ -118,10 +113,6 @@ class Nested:
             self._owed = self._not_awaited()
         self._owed.append(call)
 
-    def forget(self) -> None:
-        """The handler has failed, so a forgotten `await` no longer matters."""
-        self._owed.clear()
-
     async def settle(self) -> None:
         """The handler has returned. Raises TypeError if it forgot an `await`."""
         if self._not_awaited():
@@ -133,7 +124,7 @@ class Nested:
             raise TypeError(f"the handler did not await {names}, so nothing was sent")
 
     def _not_awaited(self) -> "list[CoroutineType[Any, Any, Any]]":
-        return [each for each in self._owed if getcoroutinestate(each) == CORO_CREATED]
+        return [each for each in self._owed if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
 
 
 class Handled(Protocol):
@@ -176,4 +167,8 @@ def owed(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[A
             handled.nested.owes(coroutine)
         return coroutine
 
+    # Starlette's BackgroundTasks would otherwise call it in a thread, and never await the result.
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(call)
+    vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
     return call

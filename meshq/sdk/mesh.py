@@ -55,14 +55,13 @@ AGAIN = 0.5
 class Mesh:
     """The mesh, through the sidecar beside this app.
 
-    A Mesh connects on first use, over the sidecar's link if offered and otherwise over HTTP, and waits for a sidecar
-    that has not started yet. Safe to share between tasks; each event loop and each forked process gets its own
-    connections. They are closed by `close`, at the end of the last `async with`, or with the event loop.
+    A Mesh connects on first use, over the link, and waits for a sidecar that has not started yet. Safe to share between
+    tasks; each event loop and each forked process gets its own connection. It is closed by `close`, at the end of the
+    last `async with`, or with the event loop.
 
     Args:
         url: where the sidecar is; default: MESHQ_URL, else http://127.0.0.1:3600.
         token: the sidecar's MESHQ_API_TOKEN; default: MESHQ_TOKEN.
-        link: True: only over the link; False: only over HTTP; None: the link if it is offered.
         health_timeout: how long to wait for a sidecar; default: MESHQ_HEALTH_TIMEOUT, else 60 s.
 
     Raises:
@@ -79,11 +78,9 @@ class Mesh:
         url: str | None = None,
         *,
         token: str | None = None,
-        link: bool | None = None,
         health_timeout: Seconds | None = None,
     ) -> None:
         self.reach = reaching.read_reach(os.environ, url, token, health_timeout)
-        self.wants_link = link
         self._transports: dict[asyncio.AbstractEventLoop, Transport] = {}
         self._requests = SidecarRequests(self.reach.token)
         _all.add(self)
@@ -127,17 +124,13 @@ class Mesh:
         if found is None:
             for ended in [each for each in self._transports if each.is_closed()]:
                 del self._transports[ended]
-            found = self._transports[loop] = Transport(self.reach, self._new_way, self.wants_link)
+            found = self._transports[loop] = Transport(self.reach, self._new_way)
         return found
 
-    def _new_way(self, link: bool) -> SidecarConnection:
-        if link:
-            from meshq.sdk.transport.link import LinkWay
+    def _new_way(self) -> SidecarConnection:
+        from meshq.sdk.transport.link import LinkWay  # a slow import, which an unused Mesh does not need
 
-            return LinkWay(self.reach)
-        from meshq.sdk.transport.http import HttpWay
-
-        return HttpWay(self.reach)
+        return LinkWay(self.reach)
 
     def let_go(self) -> None:
         """In a forked process: abandon the parent's connections without writing to them."""

@@ -1,4 +1,4 @@
-"""`"POST /create"`: a method and a path, as calls and handlers name them."""
+"""`"POST /create"`: a method and a path, as a call names them."""
 
 import re
 from collections.abc import Mapping
@@ -6,14 +6,11 @@ from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
 from functools import lru_cache
-from itertools import zip_longest
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
 _OPERATION = re.compile(r"(?:([A-Za-z]{1,32}) +)?(/[!-~]*)", re.ASCII)
 _PLACE = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNORECASE)
-PATH_SAFE = "/!$&'()*+,;=:@~"
-"""The characters that need no percent-encoding in a path (RFC 3986 3.3)."""
 
 
 class Operation(NamedTuple):
@@ -77,27 +74,3 @@ def _written(value: object) -> str:
     if isinstance(value, bytes | Mapping | list | tuple | set) or is_dataclass(value) or hasattr(value, "model_dump"):
         raise TypeError(f"{value!r} has no form in a URL: give text or a number")
     return value.isoformat() if isinstance(value, date | time) else str(value)
-
-
-class Template:
-    """A path with parameters: `/orders/{id}`, `/files/{name:path}`."""
-
-    def __init__(self, text: str) -> None:
-        if not text.startswith("/"):
-            raise ValueError(f"the path {text!r} does not begin with /")
-        parts = _PLACE.split(text)  # text, name, ":path" or None, text, ...
-        self.text = text
-        self.names = tuple(parts[1::3])
-        if len(set(self.names)) < len(self.names):
-            raise ValueError(f"the path {text!r} names a parameter twice")
-        if any("{" in between or "}" in between for between in parts[::3]):
-            raise ValueError(f"the path {text!r} has a malformed parameter: write {{name}} or {{name:path}}")
-        pattern = ""
-        for between, name, path in zip_longest(parts[::3], parts[1::3], parts[2::3]):
-            pattern += re.escape(quote(between, safe=PATH_SAFE + "%"))
-            pattern += f"(?P<{name}>{'.+' if path else '[^/]+'})" if name else ""
-        self._pattern = re.compile(pattern)
-
-    def match(self, path: str) -> dict[str, str] | None:
-        found = self._pattern.fullmatch(path)
-        return None if found is None else found.groupdict()

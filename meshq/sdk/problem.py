@@ -131,6 +131,32 @@ class CallTimeout(MeshError, TimeoutError):
     """No answer in time."""
 
 
+def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in an exception group, such as that of a TaskGroup, or else the exception itself."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+    return [error]
+
+
+def intended_problem(error: BaseException) -> Problem | None:
+    """Return the Problem that a handler raised as its response, or None if the handler failed."""
+    problems = [each for each in _leaves(error) if isinstance(each, Problem) and not isinstance(each, CallError)]
+    return problems[0] if len(problems) == len(_leaves(error)) else None
+
+
+def handler_failed(error: BaseException) -> Problem:
+    """Return the response for a failed handler. It reveals only the `Retry-After` of a failed nested call."""
+    cause = _leaves(error)[0]
+    retry_after = cause.retry_after if isinstance(cause, CallError) else None
+    return Problem(HANDLER_FAILED, "the handler failed; see the application's log", retry_after=retry_after)
+
+
+def validation_summary(errors: list[dict[str, Any]]) -> str:
+    """Describe the first of pydantic's validation errors, each of which has `loc` and `msg`, and count the others."""
+    location = ".".join(map(str, errors[0]["loc"])) or "the body"
+    return f"{location}: {errors[0]['msg']}" + (f", and {len(errors) - 1} more" if len(errors) > 1 else "")
+
+
 def mesh_error(code: Code, detail: str, **more: Any) -> MeshError:
     """A MeshError, or a CallTimeout for `deadline`. `more` are the options of Problem."""
     return (CallTimeout if code is Code.DEADLINE else MeshError)(code, detail, **more)
@@ -145,6 +171,9 @@ def error_of(response: HttpResponse) -> CallError | None:
         return None
     by_mesh = error_code(response)
     said = _members(response)
+    match said.get("detail"):
+        case [{"loc": list(), "msg": str()}, *_] as errors:  # FastAPI's validation error
+            said = {"code": INVALID, **said, "detail": validation_summary(errors), "errors": errors}
     code = by_mesh or str(said.get("code") or APP_ERROR)
     retryable = said.get("retryable")
     kind = AppError if not by_mesh else CallTimeout if code == Code.DEADLINE else MeshError

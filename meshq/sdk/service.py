@@ -1,315 +1,283 @@
-"""A service: its handlers, and the ways to serve them."""
+"""`Service`: a FastAPI application that also handles events, and that the sidecar reaches over the link."""
 
 import logging
 import os
-from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import replace
-from functools import cache
-from inspect import signature
-from itertools import count
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from datetime import datetime
+from functools import partial
+from hmac import compare_digest
+from typing import Annotated, Any, Literal, Self, TypeVar
 
-from meshq.core.http import HttpRequest, HttpResponse
+from fastapi import Depends, FastAPI, Request, Response
+from starlette.routing import Match
+from starlette.types import Message, Receive, Scope, Send
+
+from meshq.core.http import header
 from meshq.core.known_subscriptions import EVENTS_PATH
-from meshq.core.names import check_service, parse_version
-from meshq.core.subscription_parsing import name_of
+from meshq.core.names import check_service, parse_event, parse_version
+from meshq.core.subscription_parsing import check_name, parse_pattern, parse_start
 from meshq.core.subscriptions import Mode
-from meshq.sdk.dispatch import Dispatcher, HandlerRoute, Middleware, On, Subscribed, chain
-from meshq.sdk.handlers import Function, overridden, read
+from meshq.sdk import context, server
+from meshq.sdk.asgi import LINK
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.operation import Template
-from meshq.sdk.router import F, Router
-from meshq.sdk.served import subscribe
-
-if TYPE_CHECKING:
-    from meshq.sdk.web.asgi import Asgi
-    from meshq.sdk.web.wsgi import Wsgi
+from meshq.sdk.middleware import CONTEXT, call_in_context, problem_response
+from meshq.sdk.problem import Problem, handler_failed, intended_problem
+from meshq.sdk.subscriptions import EventHandler, Function, Subscription, Upgrade, plan_subscriptions, subscribe
 
 logger = logging.getLogger(__name__)
-M = TypeVar("M", bound=Middleware)
-Lifespan = (
-    Callable[[], AbstractAsyncContextManager[object]] | Callable[["Service"], AbstractAsyncContextManager[object]]
-)
+
+F = TypeVar("F", bound=Function)
+ModeName = Literal["shared", "broadcast", "ordered", "exclusive", "replay"]
 
 
-class Service(Router):
-    """The handlers of one service.
+async def _get_context(request: Request) -> Any:
+    if CONTEXT not in request.scope:
+        raise RuntimeError("Context is available only in a meshq.Service, or in an application served by meshq.run")
+    return request.scope[CONTEXT]
+
+
+Context = Annotated[context.Context, Depends(_get_context)]
+"""Annotate a parameter of a handler or dependency with this to receive the context of the message."""
+SyncContext = Annotated[context.SyncContext, Depends(_get_context)]
+"""`Context` for a function that is not async. It tells type checkers that `mesh` is a `SyncMesh`."""
+
+
+class Service(FastAPI):
+    """A FastAPI application with event handlers, which is served over the link to its sidecar.
+
+    Routes, routers, dependencies, middleware, exception handlers and the OpenAPI document are FastAPI's own.
 
     Args:
-        name: as MESHQ_SERVICE of the sidecar.
-        version: SemVer, for the contracts. Callers reach the version that the sidecar has (MESHQ_SERVICE_VERSION); a
+        name: The service name, as in the sidecar's MESHQ_SERVICE.
+        version: The SemVer version in the OpenAPI document. Callers are routed by the sidecar's MESHQ_SERVICE_VERSION; a
             warning is logged if the two differ.
-        mesh: makes the handlers' calls, and locates the sidecar; default: a new Mesh.
-        lifespan: an async context manager that is entered before the first message and left after the last. It may take
-            the service.
-        dependencies: as for Router.
+        mesh: The client for the handlers' calls, which also locates the sidecar. Default: a new `Mesh`.
+        **options: Any other argument of `FastAPI`, such as `lifespan` or `dependencies`.
 
     Raises:
-        ValueError: the name or version is malformed.
+        ValueError: The name or the version is malformed.
 
     Example:
         >>> orders = Service("orders", version="2.3.0")
         >>> @orders.get("/orders/{id}")
         ... async def find(id: int) -> dict:
         ...     return {"id": id}
-        >>> import asyncio
-        >>> request = HttpRequest(b"GET", b"/orders/7", [], None)
-        >>> asyncio.run(orders.respond(request)).body
-        b'{"id":7}'
+        >>> list(orders.openapi()["paths"])
+        ['/orders/{id}']
     """
 
-    def __init__(
-        self,
-        name: str,
-        *,
-        version: str | None = None,
-        mesh: Mesh | None = None,
-        lifespan: Lifespan | None = None,
-        dependencies: Sequence[Any] = (),
-    ) -> None:
-        super().__init__(dependencies=dependencies)
+    def __init__(self, name: str, *, version: str | None = None, mesh: Mesh | None = None, **options: Any) -> None:
         self.name = check_service(name)
-        self.version = str(parse_version("1.0.0" if version is None else version))
+        super().__init__(version=str(parse_version(version or "1.0.0")), **{"title": name, **options})
         self.has_version = version is not None
         """Whether `version` was given."""
         self.mesh = mesh if mesh is not None else Mesh()
-        self.lifespan = lifespan
-        self.dependency_overrides: dict[Function, Function] = {}
-        """For tests: the function of a `Depends` -> the function to call instead."""
-        self._app_token = os.environ.get("MESHQ_APP_TOKEN", "")
-        self._middleware: list[Middleware] = []
-        self._on_errors: dict[type[BaseException], Function] = {}
-        self._dispatcher: Dispatcher | None = None
-        """None until the first request, and after each new handler."""
-        self._overridden: dict[Function, Function] = {}
-        """The overrides that the dispatcher was made with."""
-        self._changed.append(self._begin_anew)
+        self.subscriptions: dict[str, Subscription] = {}
+        """The subscriptions of the event handlers, by name."""
+        self._event_handlers: list[EventHandler] = []
+        self._upgrades: list[Upgrade] = []
+        self._app_token = os.environ.get("MESHQ_APP_TOKEN", "").encode()
+        self._warned_about_token = False
+        self._instance = os.urandom(8).hex()
+        self.exception_handlers.setdefault(Problem, _on_problem)
+        self.exception_handlers.setdefault(ExceptionGroup, _on_problem)
+        self.exception_handlers.setdefault(Exception, _on_failure)
 
     def __repr__(self) -> str:
-        return f"<Service {self.name} {self.version}, {len(self.routes)} routes, {len(self.ons)} events>"
+        return f"<Service {self.name} {self.version}>"
 
-    def _begin_anew(self) -> None:
-        self._dispatcher = None
+    def on(
+        self,
+        event: str,
+        *,
+        mode: ModeName = "shared",
+        name: str | None = None,
+        filter: Mapping[str, str] | None = None,
+        start: str | int | datetime | None = None,
+    ) -> Callable[[F], F]:
+        """Subscribe the decorated function to an event. It takes the event's data, and any FastAPI dependencies.
 
-    def middleware(self, function: M) -> M:
-        """Add a middleware: every message and its answer pass through the function. The last one added is the
-        outermost. `call_next` raises the handler's exception, so that a transaction around it is rolled back.
-
-        Example::
-
-            @orders.middleware
-            async def timed(ctx: Context, call_next: CallNext) -> Reply:
-                began = time.monotonic()
-                reply = await call_next(ctx)
-                print(ctx.request.target, reply.status, time.monotonic() - began)
-                return reply
-
-        Raises TypeError if `function` is not callable.
-        """
-        if not callable(function):
-            raise TypeError(f"{function!r} is no function: write @middleware above one, without an argument")
-        self._middleware.insert(0, function)
-        self._begin_anew()
-        return function
-
-    def exception_handler(self, kind: type[BaseException]) -> Callable[[F], F]:
-        """The function answers when a handler raises `kind`. If it returns None, the exception is treated as uncaught.
-        A function for `Exception` gets only failures: a `Problem`, including that of `Context.retry`, is an answer
-        already.
-
-        Example::
-
-            @orders.exception_handler(LookupError)
-            async def missing(ctx: Context, error: LookupError) -> Problem:
-                return Problem("not-found", str(error), status=404)
-
-        Raises TypeError if `kind` is not an exception class.
-        """
-        if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-            raise TypeError(
-                f"{kind!r} is no class of exceptions: write @exception_handler(LookupError) above the function"
-            )
-
-        def add(function: F) -> F:
-            self._on_errors[kind] = function
-            self._begin_anew()
-            return function
-
-        return add
-
-    def subscriptions(self, prefix: str = "") -> dict[str, dict[str, Any]]:
-        """Name -> body of `PUT /v1/subscriptions/<name>`. Each older major version that is upgraded has its own
-        subscription. `prefix` is where the handlers are mounted."""
-        found: dict[str, dict[str, Any]] = {}
-        unnamed = Counter((on.pattern, on.mode) for on in self.ons if not on.name)
-        for (pattern, _), handlers in unnamed.items():
-            if handlers > 1:
-                logger.warning(
-                    "%d handlers of %s are told apart by their order alone: give each a name=..., or after a release that changes their order "
-                    "one gets the events that wait for another",
-                    *(handlers, pattern),
-                )
-        for name, each in self.subscribed.items():
-            on = each.on
-            said: dict[str, Any] = {
-                "events" if each.pattern.wild else "event": str(each.pattern),
-                "path": prefix + EVENTS_PATH + name,
-                "mode": on.mode.value,
-            }
-            if on.filter:
-                said["filter"] = dict(on.filter)
-            if on.start is not None:
-                said["from"] = on.start
-            found[name] = said
-        return found
-
-    @property
-    def subscribed(self) -> dict[str, Subscribed]:
-        """The subscriptions by name. The default name is made of the event and the mode. It leaves out the function, so
-        waiting events find a renamed handler. It has the mode, because each mode needs queues of its own. Raises
-        ValueError if two subscriptions have the same name."""
-        found: dict[str, Subscribed] = {}
-
-        def add(on: On, major: int, called: str) -> None:
-            pattern = on.pattern._replace(major=major)
-            kind = () if on.mode is Mode.SHARED else (on.mode.value,)
-            numbered = (name_of(pattern, *kind, *((str(n),) if n > 1 else ())) for n in count(1))
-            name = called or next(each for each in numbered if each not in found)
-            if name in found:
-                raise ValueError(f"there are two subscriptions {name!r}: give one another name")
-            found[name] = Subscribed(on, pattern, chain(self.upgrades, pattern.text, major, on.pattern.major))
-
-        for on in sorted(self.ons, key=lambda on: not on.name):
-            add(on, on.pattern.major, on.name)
-        for on in self.ons:
-            for major in self._older(*on.pattern):
-                add(on, major, on.name and f"{on.name}-v{major}")
-        return found
-
-    def _older(self, event: str, major: int) -> list[int]:
-        """The majors that upgrades turn into this major of the event."""
-        olds = {each.old for each in self.upgrades if each.event == event}
-        return sorted(old for old in olds if chain(self.upgrades, event, old, major))
-
-    async def respond(self, request: HttpRequest, *, linked: bool = False) -> HttpResponse:
-        """Handle one request. `linked`: it came over the link, so it is from the sidecar. Raises only on
-        cancellation."""
-        if self._dispatcher is None or self._overridden != self.dependency_overrides:
-            self._overridden = dict(self.dependency_overrides)
-            self._dispatcher = self._dispatching()
-        return await self._dispatcher.respond(request, linked=linked)
-
-    def _dispatching(self) -> Dispatcher:
-        documents = (
-            HandlerRoute("GET", Template(path), read(cache(document), None))
-            for path, document in (("/openapi.json", self.openapi), ("/asyncapi.json", self.asyncapi))
-        )
-        routes = [
-            route._replace(handler=overridden(route.handler, self._overridden, route.path, route.method))
-            for route in self.routes
-        ]
-        events = {
-            name: replace(each, on=each.on._replace(handler=overridden(each.on.handler, self._overridden)))
-            for name, each in self.subscribed.items()
-        }
-        return Dispatcher(self.mesh, self._app_token, self._middleware, self._on_errors, routes, documents, events)
-
-    def living(self) -> AbstractAsyncContextManager[object]:
-        """A new context manager of the service's lifespan."""
-        if self.lifespan is None:
-            return nullcontext()
-        begin: Callable[..., AbstractAsyncContextManager[object]] = self.lifespan
-        return begin(self) if signature(begin).parameters else begin()
-
-    async def serve(self) -> None:
-        """Serve the sidecar until cancelled: over its link, or over HTTP at $PORT if it offers none. On cancellation
-        the service takes no more messages, waits up to 25 s for running handlers, and returns.
+        Args:
+            event: A name or pattern, and a major version (default: 1): `payments.settled@2`, `payments.*`.
+            mode: `shared` delivers each event to one instance of the service, and `broadcast` to every instance.
+                `ordered` handles one event at a time per key, and `exclusive` one at a time in total. `replay` starts
+                with past events.
+            name: The subscription's name, shared by the service's instances. Default: derived from the event and mode.
+            filter: Attributes and headers that an event must have.
+            start: Where a replay starts: `first`, `next`, an offset or a time.
 
         Raises:
-            MeshError: there is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is refused.
+            ValueError: An argument is malformed, or the name is in use.
+            TypeError: More than one parameter of the function could be the event.
         """
-        from meshq.sdk.serving import Serving
+        subscription_name = "" if name is None else check_name(name)
+        offset = None if start is None else parse_start(start)
+        handler = partial(EventHandler, parse_pattern(event), Mode(mode), subscription_name, dict(filter or {}), offset)
 
-        await Serving(self).run()
+        def register(function: F) -> F:
+            self._set_event_routes([*self._event_handlers, handler(function)], self._upgrades)
+            return function
+
+        return register
+
+    def upgrade(self, event: str, old: int, new: int) -> Callable[[F], F]:
+        """Convert events of major version `old` with the decorated function, so that they reach the handlers of `new`.
+
+        Upgrades can be chained. An exception in an upgrade fails the event, like one in the handler.
+
+        Raises:
+            ValueError: The event name is malformed, or `new` is not greater than `old`.
+
+        Example::
+
+            @orders.upgrade("payments.settled", 1, 2)
+            def add_currency(old: SettledV1) -> SettledV2: ...
+        """
+        name = parse_event(f"{event}@{old}").name
+        if new <= old:
+            raise ValueError(f"{event}: an upgrade goes from a lower major to a higher one, not from {old} to {new}")
+
+        def register(function: F) -> F:
+            self._set_event_routes(self._event_handlers, [*self._upgrades, Upgrade(name, old, new, function)])
+            return function
+
+        return register
+
+    def _set_event_routes(self, handlers: list[EventHandler], upgrades: list[Upgrade]) -> None:
+        """Give each subscription a route. A new handler or upgrade can change existing subscriptions."""
+        planned, routes = plan_subscriptions(handlers, upgrades), self.router.routes
+        changed = [(each, each.endpoint()) for each in planned.values() if self.subscriptions.get(each.name) != each]
+        obsolete = {each.path for each in self.subscriptions.values() if planned.get(each.name) != each}
+        routes[:] = [route for route in routes if getattr(route, "path", None) not in obsolete]
+        for subscription, endpoint in changed:
+            self.add_api_route(
+                subscription.path,
+                endpoint,
+                methods=["POST"],
+                status_code=204,
+                response_model=None,
+                response_class=Response,
+                tags=["events"],
+                summary=str(subscription.pattern),
+                operation_id=f"on-{subscription.name}",
+            )
+            routes.insert(0, routes.pop())  # before any catch-all route
+        self._event_handlers, self._upgrades, self.subscriptions = handlers, upgrades, planned
+
+    def run(self) -> None:
+        """Serve over the link until SIGTERM or SIGINT. The same as `meshq.run(self)`."""
+        server.run(self)
 
     def serving(self, app: object = None) -> AbstractAsyncContextManager[None]:
-        """Serve while the `async with` block runs, on the same event loop. Use it as the lifespan of a FastAPI or
-        Starlette `app`, or inside one. A request that no handler takes goes to the app's port.
+        """Serve over the link, on the running event loop, for the duration of an `async with` block.
+
+        Use it as the lifespan of another FastAPI or Starlette `app`, or inside that lifespan. The sidecar sends requests
+        that match no route of this service to the application's port.
+
+        Raises:
+            MeshError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is rejected.
 
         Example::
 
             app = FastAPI(lifespan=orders.serving)
-
-        Raises:
-            MeshError: as `serve`.
         """
-        from meshq.sdk.serving import serving
+        return server.serving(self)
 
-        return serving(self)
+    def asgi(self) -> Self:
+        """Return the service itself. Under an ASGI server such as uvicorn, it receives its messages at the port."""
+        return self
 
-    async def subscribe(self, prefix: str = "") -> None:
-        """Make the subscriptions of the event handlers, for an app that gets its messages at its port. `prefix` is
-        where `asgi()` or `wsgi()` is mounted. `serve` and `serving` subscribe by themselves. Transient errors of the
-        mesh are retried.
+    def has_route(self, scope: Scope) -> bool:
+        """Return whether a route matches the request. FastAPI's documentation pages do not count."""
+        if scope["path"] in (self.openapi_url, self.docs_url, self.redoc_url, self.swagger_ui_oauth2_redirect_url):
+            return False
+        routes = self.router.routes
+        return scope["path"].startswith(EVENTS_PATH) or any(r.matches(dict(scope))[0] is Match.FULL for r in routes)
 
-        Raises:
-            MeshError: there is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is refused.
-        """
-        await subscribe(self.mesh, prefix, self.subscriptions(prefix))
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan" and LINK not in scope:
+            await super().__call__(scope, receive, partial(self._subscribe_at_startup, send))
+        elif scope["type"] != "http":
+            await super().__call__(scope, receive, send)
+        elif LINK in scope or self._authenticate(scope):
+            await call_in_context(self._dispatch, self.mesh, scope, receive, send)
+        else:
+            detail = "events and Meshq-* headers are accepted only with the Meshq-App-Token of this app's sidecar"
+            await problem_response(Problem("denied", detail, retryable=False))(scope, receive, send)
 
-    def run(self) -> None:
-        """Run `serve` on a new event loop until SIGTERM or SIGINT. Call this from the program's main module."""
-        from meshq.sdk.serving import run
+    async def _subscribe_at_startup(self, send: Send, message: Message) -> None:
+        if message["type"] == "lifespan.startup.complete":
+            await subscribe(self.mesh, self.subscriptions)
+        await send(message)
 
-        run(self)
+    def _authenticate(self, scope: Scope) -> bool:
+        """Return whether to accept a request at the port. Without MESHQ_APP_TOKEN, its caller counts only as claimed."""
+        headers = scope["headers"]
+        if self._app_token:
+            if (token := header(headers, b"meshq-app-token")) is not None:
+                return compare_digest(token, self._app_token)
+            return EVENTS_PATH not in scope["path"] and not any(name.startswith(b"meshq-") for name, _ in headers)
+        if header(headers, b"meshq-caller") is not None:
+            scope["headers"] = [(n + b"-claimed" if n == b"meshq-caller" else n, value) for n, value in headers]
+            if not self._warned_about_token:
+                self._warned_about_token = True
+                logger.warning("callers are not authenticated at the port: give sidecar and app one MESHQ_APP_TOKEN")
+        return True
 
-    def asgi(self) -> "Asgi":
-        """An ASGI application of these handlers. Under an ASGI server its lifespan makes the subscriptions. If it is
-        mounted in FastAPI or Starlette, that app's lifespan must call `subscribe(prefix)`.
+    async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
+        message: context.Context = scope[CONTEXT]
+        if scope["path"].startswith(EVENTS_PATH):
+            name = scope["path"].removeprefix(EVENTS_PATH)
+            if (subscription := self._find_subscription(name, message.topic)) is not None:
+                scope["path"] = subscription.path
+                if subscription.handler.mode is Mode.BROADCAST:
+                    message.instance = self._instance
+            elif name in self.subscriptions:
+                logger.info("skipping an event of %s, which no longer has a handler", message.topic)
+                return await Response(status_code=204)(scope, receive, send)
+            else:  # a catch-all route must not acknowledge the event
+                problem = Problem("not-found", f"subscription {name} has no handler", status=404)
+                return await problem_response(problem)(scope, receive, send)
+        if message.message_id and message.headers.get("content-type", _FORM).startswith(_FORM):
+            receive = await _detect_json(scope, receive)
+        return await super().__call__(scope, receive, send)
 
-        Example:
-            >>> Service("orders").asgi()
-            <Asgi orders>
-        """
-        from meshq.sdk.web.asgi import Asgi
+    def _find_subscription(self, name: str, topic: str) -> Subscription | None:
+        """An earlier release may have used this name for another event, or another name for this event."""
+        named, dotted = self.subscriptions.get(name), b"." + topic.encode()
+        # If the SDK derived the name from the event, no other event can have used it.
+        if named is not None and (not named.handler.name or not topic or named.topics.fullmatch(dotted)):
+            return named
+        return next((each for each in self.subscriptions.values() if each.topics.fullmatch(dotted)), None)
 
-        return Asgi(self)
 
-    def wsgi(self) -> "Wsgi":
-        """A WSGI application of these handlers, to mount in Flask or Django. Subscriptions are made when the first
-        request comes, or by its `subscribe(prefix)`.
+_FORM = "application/x-www-form-urlencoded"
 
-        Example:
-            >>> Service("orders").wsgi()
-            <Wsgi orders>
-        """
-        from meshq.sdk.web.wsgi import Wsgi
 
-        return Wsgi(self)
+async def _detect_json(scope: Scope, receive: Receive) -> Receive:
+    """Label a JSON body as JSON if it has no content type, or the one that `curl -d` sets. Return the new `receive`.
 
-    def openapi(self) -> dict[str, Any]:
-        """The OpenAPI 3.1 document of the routes. Served at `GET /openapi.json`, unless a route has that path.
+    Otherwise a durable call would be accepted and then dead-lettered. FastAPI is strict to prevent cross-site requests,
+    so this applies only to messages from the mesh.
+    """
+    unread = [await receive()]
+    if unread[0].get("body", b"").lstrip()[:1] in (b"{", b"["):
+        others = [each for each in scope["headers"] if each[0] != b"content-type"]
+        scope["headers"] = [*others, (b"content-type", b"application/json")]
 
-        Raises:
-            TypeError: a type of a handler has no schema.
+    async def replay() -> Message:
+        return unread.pop() if unread else await receive()
 
-        Example:
-            >>> Service("orders", version="2.3.0").openapi()["info"]
-            {'title': 'orders', 'version': '2.3.0'}
-        """
-        from meshq.sdk.contracts import openapi
+    return replay
 
-        return openapi(self.name, self.version, self.routes)
 
-    def asyncapi(self) -> dict[str, Any]:
-        """The AsyncAPI 3.0 document of the routes (as queues) and the events. Served at `GET /asyncapi.json`, unless a
-        route has that path.
+async def _on_problem(request: Request, error: Exception) -> Response:
+    if (problem := intended_problem(error)) is None:
+        raise error
+    return problem_response(problem)
 
-        Raises:
-            TypeError: a type of a handler has no schema.
-        """
-        from meshq.sdk.contracts import asyncapi
 
-        return asyncapi(self.name, self.version, self.routes, self.subscribed)
+async def _on_failure(request: Request, error: Exception) -> Response:
+    """Starlette passes exceptions from middleware only to this handler, so it also handles a Problem."""
+    return problem_response(intended_problem(error) or handler_failed(error))

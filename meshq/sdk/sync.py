@@ -91,10 +91,9 @@ class SyncMesh:
         url: str | None = None,
         *,
         token: str | None = None,
-        link: bool | None = None,
         health_timeout: Seconds | None = None,
     ) -> None:
-        self.mesh = Mesh(url, token=token, link=link, health_timeout=health_timeout)
+        self.mesh = Mesh(url, token=token, health_timeout=health_timeout)
         self._loop = LoopThread()
 
     @classmethod

@@ -8,7 +8,8 @@ ManualClock serves as both, so everything happens when the test says so. These p
   the clock may move on. While the clock stands still, `select` waits for as long as it takes, so that the test's own
   threads and sockets work.
 - `run_in_executor`: while a thread works the clock stands still, because the thread needs real time; unless it waits
-  for the mesh itself. The threads are our own, so that they end with the test.
+  for the mesh itself. The threads are our own, so that they end with the test. FastAPI's threads are counted too, by
+  replacing `anyio.to_thread.run_sync`.
 - `create_connection`, for connections to sidecars of the test.
 - `call_at`, to recognise the sidecars' own upkeep: a renewal every 5 s, a probe, a look at the backlog. These timers
   fire once when something else happens, however much time has passed. Otherwise ten days would be half a million
@@ -24,8 +25,10 @@ from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakSet
 
+import anyio.to_thread
+
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.sdk.transport.loop_thread import FOR_THREAD
+from meshq.sdk.transport.loop_thread import FOR_THREAD, running_loop
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -94,6 +97,8 @@ class LoopTime:
         loop.call_at = self._called_at
         loop.run_in_executor = self._run_in_thread
         loop._selector.select = self._selected
+        self._run_sync = anyio.to_thread.run_sync
+        vars(anyio.to_thread)["run_sync"] = self._run_in_anyio_thread
 
     def give_back(self) -> None:
         """Give the loop its own time back. A stopped sidecar's last timers must not fire afterwards, so the mesh's
@@ -103,6 +108,7 @@ class LoopTime:
         for name in ("time", "call_at", "run_in_executor", "create_connection"):
             vars(self._loop).pop(name, None)
         vars(self._loop._selector).pop("select", None)
+        vars(anyio.to_thread)["run_sync"] = self._run_sync
         self._threads.shutdown()
 
     def leave(self, kind: type[BaseException] | None) -> bool:
@@ -249,6 +255,15 @@ class LoopTime:
         future: asyncio.Future[T] = run(self._loop, executor or self._threads, function, *args)
         future.add_done_callback(self._thread_is_done)
         return future
+
+    async def _run_in_anyio_thread(self, *args: Any, **options: Any) -> Any:
+        if running_loop() is not self._loop:
+            return await self._run_sync(*args, **options)
+        self._in_threads += 1
+        try:
+            return await self._run_sync(*args, **options)
+        finally:
+            self._in_threads -= 1
 
     def _thread_is_done(self, _: object) -> None:
         self._in_threads -= 1

@@ -4,6 +4,8 @@ sockets. Both ends are on the test's event loop; other loops ask through a `Rela
 import asyncio
 import threading
 from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any
 
 from meshq.adapters.http.connection import Connection
@@ -128,14 +130,24 @@ class MemoryServer(Server):
 
 
 class Relay:
-    """A meshq.sdk.transport.ways.SidecarConnection for an event loop other than the test's, such as that of
-    `asyncio.run` in a plain handler. The request runs on the test's loop, so it follows the test's clock."""
+    """A `SidecarConnection` for an event loop other than the test's, such as that of FastAPI's `TestClient`.
+
+    The request runs on the test's loop, so it follows the test's clock.
+
+    Args:
+        mesh: Sends the request.
+        loop: The test's loop.
+        keep_running: Called in a thread with the request's future. It may block, to run the test's loop.
+    """
 
     usable = True
 
-    def __init__(self, mesh: Mesh, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, mesh: Mesh, loop: asyncio.AbstractEventLoop, keep_running: Callable[[Future[Any]], None]
+    ) -> None:
         self._mesh = mesh
         self._loop = loop
+        self._keep_running = keep_running
 
     async def open(self) -> None:
         """The mesh connects when it asks."""
@@ -147,7 +159,12 @@ class Relay:
             asking = self._mesh.transport.ask(request, timeout)
             return await asyncio.get_running_loop().create_task(asking, name=name)
 
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(on_the_loop_of_the_test(), self._loop))
+        future = asyncio.run_coroutine_threadsafe(on_the_loop_of_the_test(), self._loop)
+        try:
+            await asyncio.to_thread(self._keep_running, future)
+            return await asyncio.wrap_future(future)
+        finally:
+            future.cancel()
 
     @property
     def descriptors(self) -> list[int]:

@@ -3,8 +3,10 @@ broker, registry and store of `meshq dev`, and the SDK over its link. Only the s
 controls the time."""
 
 import asyncio
+import threading
 import types
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar, overload
 from unittest.mock import ANY
@@ -16,12 +18,13 @@ from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.problem import Problem
+from meshq.sdk.server import served_by_test
 from meshq.sdk.service import Service
 from meshq.sdk.sync import SyncMesh
 from meshq.sdk.times import Seconds
 from meshq.sdk.times import seconds as number_of
 from meshq.sdk.transport.loop_thread import LoopThread
-from meshq.testing.loop_time import LoopTime
+from meshq.testing.loop_time import LoopTime, StandsStill
 from meshq.testing.messages import Dead, Message, dead
 from meshq.testing.unit import DOMAIN, AppFault, RunningInstance, SharedParts
 
@@ -29,8 +32,6 @@ T = TypeVar("T")
 
 LOOK_AGAIN = 0.01
 """Seconds of the mesh's clock between checks that every sidecar has seen a change."""
-SERVES = "serve {}"
-"""Name of the task in which the SDK serves a service. While the sidecar is away, the task tries again now and then."""
 NOT_OPEN = (
     "this TestMesh is not open: use it inside `async with TestMesh() as mesh:`. The fixture `mesh` is open only during the test, so "
     "a fixture that serves something needs a TestMesh of its own"
@@ -80,7 +81,7 @@ class TestMesh:
         if self._shared is not None:
             raise RuntimeError("a TestMesh can be opened only once: make a new one for the next test")
         time = self._loop_time = LoopTime(self._patience, DOMAIN, self._connect)
-        self._shared = SharedParts(time.clock, lambda: time.passed)
+        self._shared = SharedParts(time, self.keep_running)
         self._sidecars.push_async_callback(self._shared.hub.close)
         self._turn_clock_of_handlers()
         return self
@@ -110,6 +111,16 @@ class TestMesh:
         """Run `work` in a task that did not open this mesh. Raises StandsStill there too."""
         return await self._time.watch(work)
 
+    def keep_running(self, future: Future[Any]) -> None:
+        """Called by another thread that waits for `future`. Raises StandsStill if the mesh's event loop is blocked."""
+        running = threading.Event()
+        self._parts.loop.call_soon_threadsafe(running.set)
+        if not running.wait(self._patience):
+            raise StandsStill(
+                f"the test has blocked the mesh's event loop for {self._patience:g} s. Use blocking code such as "
+                "TestClient with the fixture `sync_mesh`, or run it with `await asyncio.to_thread(...)`"
+            )
+
     @property
     def _time(self) -> LoopTime:
         if self._loop_time is None:
@@ -122,28 +133,46 @@ class TestMesh:
             raise RuntimeError(NOT_OPEN)
         return self._shared
 
-    async def serve(self, service: Service, *, settings: Mapping[str, str] | None = None) -> None:
-        """Start a sidecar for the service, and serve the service until this mesh is closed. Returns when every sidecar
-        knows that it is ready. Another Service of the same name is one more instance.
+    async def serve(
+        self,
+        app: Callable[..., Any],
+        *,
+        name: str | None = None,
+        version: str | None = None,
+        settings: Mapping[str, str] | None = None,
+    ) -> None:
+        """Start a sidecar for an application, and serve the application until this mesh is closed.
+
+        Returns when every sidecar knows that it is ready. Another application of the same name is one more instance.
 
         Args:
-            settings: the sidecar's settings, `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
+            app: A `Service`, or any ASGI or WSGI application. To connect the `Mesh` or `SyncMesh` with which a plain
+                application makes its own calls, pass it to `client`.
+            name: The service name. Required unless `app` is a `Service`.
+            version: The service version. Default: that of the `Service`, otherwise 1.0.0.
+            settings: The sidecar's settings: `{"MESHQ_ORDERED": "1", "MESHQ_RETRY": "3:1s,5s"}`.
 
         Raises:
-            BadSettings: a setting is malformed, unknown, or has no effect in a TestMesh.
-            Problem: a subscription is refused.
-            ValueError: this very Service is served already.
+            BadSettings: A setting is malformed, unknown, or has no effect in a TestMesh.
+            Problem: A subscription is rejected.
+            ValueError: The name is missing, or this `Service` object is already served.
         """
-        if RunningInstance.has(service):
-            raise ValueError(f"{service!r} is served already: for another instance make another Service of that name")
-        unit = self._add(service.name, service.version, settings)
-        await self._time.flow(self._serve(unit, service))
+        if isinstance(app, Service):
+            if app in served_by_test:
+                raise ValueError(f"{app!r} is served already: for another instance make another Service of that name")
+            unit, mesh = self._add(name or app.name, version or app.version, settings), app.mesh
+            served_by_test.add(app)
+            self._apps.callback(served_by_test.discard, app)
+        elif name is None:
+            raise ValueError(f"{app!r} is not a Service, so it needs a service name: serve(app, name=...)")
+        else:
+            unit, mesh = self._add(name, version or "1.0.0", settings), Mesh(token="")
+        await self._time.flow(self._serve(unit, app, mesh))
 
-    async def _serve(self, unit: RunningInstance, service: Service) -> None:
+    async def _serve(self, unit: RunningInstance, app: Callable[..., Any], mesh: Mesh) -> None:
         await unit.start()
-        self._time.upkeep.add(SERVES.format(service.name))
-        self._apps.callback(unit.lead_here(service.mesh))
-        await self._apps.enter_async_context(unit.serving(service))
+        self._apps.callback(unit.lead_here(mesh))
+        await self._apps.enter_async_context(unit.serving(app, mesh))
         unit.serves = True
         await self._known()
 
@@ -174,7 +203,7 @@ class TestMesh:
             self._apps.callback(mesh.borrow(LoopThread(asyncio.get_running_loop())))
             own = mesh.mesh
         else:
-            own = mesh or Mesh(f"http://{unit.host}:80", token="", link=True)
+            own = mesh or Mesh(f"http://{unit.host}:80", token="")
         self._apps.callback(unit.lead_here(own))
         self._apps.push_async_callback(own.close)
         return own if mesh is None else mesh
@@ -240,7 +269,7 @@ class TestMesh:
             ValueError: there is no such service in this mesh, or the status or `retry_after` is invalid.
         """
         problem = Problem("test-fault", "the test makes this request fail", status=status, retry_after=retry_after)
-        self._faults(service).append(AppFault(operation, times, problem.as_response()))
+        self._faults(service).append(AppFault(operation, times, problem))
 
     def break_off(self, service: str, operation: str | None = None, *, times: int | None = 1) -> None:
         """Drop the app's connections at its next requests, as if its process were killed; the app is back at once.

@@ -5,6 +5,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from starlette.routing import compile_path
+
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.dead import Letter
 from meshq.core.http import HttpRequest, header
@@ -14,7 +16,7 @@ from meshq.core.names import parse_topic
 from meshq.core.topology import delayed_event_topic, destination, read_name
 from meshq.ports import Publication, Published
 from meshq.sdk.bodies import Invalid, decode
-from meshq.sdk.operation import Template, parse
+from meshq.sdk.operation import parse
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +207,7 @@ def is_request(asked: str, operation: str) -> bool:
     method, _, target = asked.partition(" ")
     wanted = parse(operation)
     path = target if "?" in wanted.path else target.partition("?")[0]
-    return method == wanted.method and (path == wanted.path or Template(wanted.path).match(path) is not None)
+    return method == wanted.method and (path == wanted.path or bool(compile_path(wanted.path)[0].match(path)))
 
 
 def is_event(name: str, major: int, address: str) -> bool:

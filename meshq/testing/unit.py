@@ -3,23 +3,31 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
+from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import Any
+
+from a2wsgi import WSGIMiddleware
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.http import HttpRequest, HttpResponse, header
+from meshq.core.http import HttpRequest, header
 from meshq.core.instances import State
 from meshq.core.known_subscriptions import EVENTS_PATH
 from meshq.core.names import parse_topic
-from meshq.ports import Clock
+from meshq.sdk.asgi import is_wsgi
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.service import Service
+from meshq.sdk.middleware import MAX_THREADS, problem_response, request_head
+from meshq.sdk.problem import Problem
+from meshq.sdk.server import LinkServer
 from meshq.sdk.transport.ways import SidecarAddress, SidecarConnection
 from meshq.settings import BadSettings, SettingFault, load
 from meshq.settings.ignored import TLS, ineffective_settings, log_warnings
 from meshq.settings.rules import VARIABLES, closest_variable, variable_of
+from meshq.testing.loop_time import LoopTime
 from meshq.testing.memory import End, MemoryServer, NoNames, Relay
 from meshq.testing.messages import RecordedBroker, Recorder, is_event, is_request
 from meshq_sidecar.api.listening import Listening
@@ -34,12 +42,12 @@ LEASE_MS = 10 * 365 * 24 * 3600 * 1000
 @dataclass(slots=True)
 class AppFault:
     """A fault that the test asks for. It hits the next `times` requests (None: all) of `operation`, which is a method
-    and a path, or an event (None: any). After `seconds` the app breaks off or gives `answer`; otherwise its handler
+    and a path, or an event (None: any). After `seconds` the app breaks off or responds with `problem`; otherwise its handler
     runs."""
 
     operation: str | None
     times: int | None
-    answer: HttpResponse | None = None
+    problem: Problem | None = None
     seconds: float = 0.0
     breaks: bool = False
 
@@ -55,13 +63,16 @@ class AppFault:
 
 
 class SharedParts:
-    def __init__(self, clock: Clock, passed: Callable[[], float]) -> None:
-        self.clock = clock
+    def __init__(self, time: LoopTime, keep_running: Callable[[Future[Any]], None]) -> None:
+        self.time = time
+        self.clock = clock = time.clock
+        self.keep_running = keep_running
+        """See `Relay`."""
         self.loop = asyncio.get_running_loop()
         self.hub = EmbeddedHub(None, clock)
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(clock)
-        self.recorder = Recorder(passed)
+        self.recorder = Recorder(lambda: time.passed)
         self.faults: defaultdict[str, list[AppFault]] = defaultdict(list)
         """Service -> its faults. A request meets the first one that hits it."""
 
@@ -173,45 +184,25 @@ class RunningInstance:
         return any(each.state is State.READY for each in there) is self.here
 
     @asynccontextmanager
-    async def serving(self, service: Service) -> AsyncIterator[None]:
-        """Serves the service through this sidecar, with the faults that the test asks for. The sidecar drains before
-        the app ends, as in a pod: the end of a test is no failure of the app."""
-        faults = self._parts.faults[self.name]
-        respond = service.respond
+    async def serving(self, app: Any, mesh: Mesh) -> AsyncIterator[None]:
+        """Serve an ASGI or WSGI application through this sidecar, with the faults that the test asks for.
 
-        async def meeting_faults(request: HttpRequest, *, linked: bool) -> HttpResponse:
-            self._parts.recorder.note_attempt(request)
-            if (fault := next((each for each in faults if each.hits(request)), None)) is not None:
-                if fault.times is not None:
-                    fault.times -= 1
-                await asyncio.sleep(fault.seconds)
-                if fault.breaks:
-                    self.break_off()
-                    await asyncio.Event().wait()  # the end of the connection cancels this task
-                if fault.answer is not None:
-                    return fault.answer
-            return await respond(request, linked=linked)
-
-        vars(service)["respond"] = meeting_faults
-        try:
-            async with service.serving():
-                try:
-                    yield
-                finally:
-                    await self._sidecar.finish()
-        finally:
-            vars(service).pop("respond", None)
-
-    @staticmethod
-    def has(service: Service) -> bool:
-        return "respond" in vars(service)
+        The sidecar drains before the application stops, as in a pod: the end of a test is not a failure of the app.
+        """
+        server = _FaultInjectingServer(app, mesh, self, self._parts)
+        self._parts.time.upkeep.add(f"serve {server.name}")  # it reconnects periodically while the sidecar is away
+        async with server.in_background():
+            try:
+                yield
+            finally:
+                await self._sidecar.finish()
 
     def lead_here(self, mesh: Mesh) -> Callable[[], None]:
         """Let the mesh use this sidecar, on every event loop. Returns a function that undoes it."""
-        before, usual, loop = mesh.reach, mesh._new_way, self._parts.loop
+        before, usual, parts = mesh.reach, mesh._new_way, self._parts
 
-        def new_way(link: bool) -> SidecarConnection:
-            return usual(link) if asyncio.get_running_loop() is loop else Relay(mesh, loop)
+        def new_way() -> SidecarConnection:
+            return usual() if asyncio.get_running_loop() is parts.loop else Relay(mesh, parts.loop, parts.keep_running)
 
         def undo() -> None:
             mesh.reach = before
@@ -220,3 +211,36 @@ class RunningInstance:
         mesh.reach = SidecarAddress(self.host, health_timeout=before.health_timeout)
         vars(mesh)["_new_way"] = new_way
         return undo
+
+
+class _FaultInjectingServer(LinkServer):
+    def __init__(self, app: Any, mesh: Mesh, instance: RunningInstance, parts: SharedParts) -> None:
+        self._wsgi: Any = WSGIMiddleware(app, workers=MAX_THREADS) if is_wsgi(app) else None
+        super().__init__(app if self._wsgi is None else self._wsgi, mesh)
+        self._instance = instance
+        self._parts = parts
+
+    async def serve(self) -> None:
+        try:
+            await super().serve()
+        finally:
+            if self._wsgi:
+                self._wsgi.executor.shutdown(wait=False)
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = request_head(scope)
+        self._parts.recorder.note_attempt(request)
+        if fault := next((each for each in self._parts.faults[self._instance.name] if each.hits(request)), None):
+            if fault.times is not None:
+                fault.times -= 1
+            await asyncio.sleep(fault.seconds)
+            if fault.breaks:
+                self._instance.break_off()
+                while (await receive())["type"] != "http.disconnect":
+                    pass
+                return None
+            if fault.problem is not None:
+                return await problem_response(fault.problem)(scope, receive, send)
+        # In production a WSGI app is called at its port, so its calls inherit nothing from the message.
+        app: ASGIApp = self._wsgi or super().handle
+        return await app(scope, receive, send)

@@ -1,4 +1,4 @@
-"""A process that uses the mesh, forks, and uses it on both sides: `python -m tests.fault.sdk_fork SCENE URL WAY RUN`."""
+"""A process that uses the mesh, forks, and uses it on both sides: `python -m tests.fault.sdk_fork SCENE URL RUN`."""
 
 import asyncio
 import os
@@ -33,8 +33,8 @@ def ended(child: int) -> None:
     say(f"child ended with {os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])}")
 
 
-def blocking(url: str, way: str) -> None:
-    mesh = SyncMesh(url, link=way == "link")
+def blocking(url: str) -> None:
+    mesh = SyncMesh(url)
     say(f"parent {mesh.call('orders', '/items/1')['id']}")
 
     def work() -> None:
@@ -46,8 +46,8 @@ def blocking(url: str, way: str) -> None:
     mesh.close()
 
 
-async def fork_in_a_loop(url: str, way: str) -> None:
-    mesh = Mesh(url, link=way == "link")
+async def fork_in_a_loop(url: str) -> None:
+    mesh = Mesh(url)
     say(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
 
     async def use() -> None:
@@ -57,9 +57,9 @@ async def fork_in_a_loop(url: str, way: str) -> None:
     say(f"parent {(await mesh.call('orders', '/items/3'))['id']}")
 
 
-async def fork_while_called(url: str, way: str, run: str) -> None:
+async def fork_while_called(url: str, run: str) -> None:
     """The parent waits for an answer while the child asks for another."""
-    mesh = Mesh(url, link=way == "link")
+    mesh = Mesh(url)
     say(f"parent {(await mesh.call('orders', '/items/1'))['id']}")
     held = asyncio.ensure_future(mesh.call("orders", f"POST /held/{run}", timeout=30))
     await mesh.services()  # it is behind the other
@@ -75,10 +75,10 @@ async def fork_while_called(url: str, way: str, run: str) -> None:
 
 
 if __name__ == "__main__":
-    scene, url, way, run = sys.argv[1:]
+    scene, url, run = sys.argv[1:]
     if scene == "blocking":
-        blocking(url, way)
+        blocking(url)
     elif scene == "async":
-        asyncio.run(fork_in_a_loop(url, way))
+        asyncio.run(fork_in_a_loop(url))
     else:
-        asyncio.run(fork_while_called(url, way, run))
+        asyncio.run(fork_while_called(url, run))

@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from meshq import Context, Mesh, Service
+from meshq import Context, Service
 
 released = asyncio.Event()
 journal = os.open(sys.argv[1], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -23,13 +23,13 @@ def note(what: str, name: str, ctx: Context) -> None:
 
 
 @asynccontextmanager
-async def lifespan() -> AsyncIterator[None]:
+async def lifespan(_: Service) -> AsyncIterator[None]:
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, released.set)
     yield
     os.write(journal, b"over all 0\n")
 
 
-service = Service("orders", mesh=Mesh(link=os.environ["WAY"] == "link"), lifespan=lifespan)
+service = Service("orders", lifespan=lifespan)
 
 
 @service.post("/work/{name}")

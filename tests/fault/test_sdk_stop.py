@@ -11,11 +11,9 @@ from typing import NamedTuple
 import pytest
 
 from meshq import Mesh
-from meshq.core.pace import FIRST
-from tests.contract.sdk.sidecars import WAYS
 from tests.fault.checker import check
 from tests.support.processes import pods
-from tests.support.servers.processes import ServerProcess, free_port, wait_for
+from tests.support.servers.processes import ServerProcess, wait_for
 
 AT_ONCE, ALL = 40, 100
 SECONDS = 60
@@ -30,13 +28,11 @@ class Line(NamedTuple):
 class App:
     """The service's process (sdk_held_app.py), again and again; what it did is in its journal."""
 
-    def __init__(self, sidecar: pods.Sidecar, way: str, port: int, folder: Path) -> None:
+    def __init__(self, sidecar: pods.Sidecar, folder: Path) -> None:
         self._folder = folder
         self._journal = folder / "journal"
         self._command = [sys.executable, "-W", "error", "-m", "tests.fault.sdk_held_app", str(self._journal)]
-        self._env = pods.environment({"MESHQ_URL": f"http://127.0.0.1:{sidecar.port}", "WAY": way, "PORT": str(port)})
-        self.at_once = FIRST if way == "http" else AT_ONCE
-        """Handlers while none has ended. Over HTTP nobody knows yet on how many the app works."""
+        self._env = pods.environment({"MESHQ_URL": f"http://127.0.0.1:{sidecar.port}"})
         self.process = self._new("1")
 
     def _new(self, hold: str) -> ServerProcess:
@@ -71,21 +67,17 @@ class ServedApp(NamedTuple):
     sidecar: pods.Sidecar
 
 
-EMBEDDED = [(way, "embedded") for way in WAYS]
-REAL = [pytest.param(("link", "rabbitmq"), marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long])]
+RABBITMQ = pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long])
 
 
-@pytest.fixture(params=EMBEDDED + REAL)
+@pytest.fixture(params=["embedded", RABBITMQ])
 def served(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp]:
-    way, broker = request.param
     urls = ("embedded:", "embedded:")
-    if broker == "rabbitmq":
+    if request.param == "rabbitmq":
         urls = (request.getfixturevalue("broker_url"), request.getfixturevalue("redis_url"))
-    port = free_port()
-    settings = {"app_concurrency": str(AT_ONCE), "retry": "9:1s", **({"app_port": str(port)} if way == "http" else {})}
     with pods.mesh(*urls, tmp_path) as found:
-        sidecar = found.sidecar("orders", **settings)
-        app = App(sidecar, way, port, tmp_path)
+        sidecar = found.sidecar("orders", app_concurrency=str(AT_ONCE), retry="9:1s")
+        app = App(sidecar, tmp_path)
         app.process.start()
         try:
             sidecar.wait_ready()
@@ -96,7 +88,7 @@ def served(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServedApp
 
 async def sent(sidecar: pods.Sidecar) -> dict[str, str]:
     """Name -> id of its message; once this service, which sends them to itself, is known."""
-    async with Mesh(f"http://127.0.0.1:{sidecar.port}", link=True) as mesh:
+    async with Mesh(f"http://127.0.0.1:{sidecar.port}") as mesh:
         async for view in mesh.watch("orders"):
             if view.ready:
                 break
@@ -118,7 +110,7 @@ async def results(sidecar: pods.Sidecar, idents: dict[str, str]) -> list[str]:
 def test_what_runs_finishes_and_the_rest_goes_back(served: ServedApp, number: signal.Signals) -> None:
     app, sidecar = served
     idents = asyncio.run(sent(sidecar))
-    app.wait_lines("begin", app.at_once)
+    app.wait_lines("begin", AT_ONCE)
 
     app.process.send(number)
     wait_for(lambda: "to finish" in app.output, SECONDS, "the stop", poll=0.01)
@@ -127,7 +119,7 @@ def test_what_runs_finishes_and_the_rest_goes_back(served: ServedApp, number: si
     assert "Traceback" not in app.output
     begun, ended = app.lines("begin"), app.lines("end")
     assert Counter(line.name for line in begun) == Counter(line.name for line in ended)
-    assert len(ended) == app.at_once
+    assert len(ended) == AT_ONCE
     assert len(app.lines("over")) == 1  # the lifespan ended, after the last of them
 
     app.start_again()
@@ -140,11 +132,11 @@ def test_what_runs_finishes_and_the_rest_goes_back(served: ServedApp, number: si
     assert sidecar.metric("dead_lettered_total") == 0
 
 
-@pytest.mark.parametrize("served", EMBEDDED, indirect=True)
+@pytest.mark.parametrize("served", ["embedded"], indirect=True)
 def test_a_second_signal_ends_it_at_once_and_still_nothing_is_lost(served: ServedApp) -> None:
     app, sidecar = served
     idents = asyncio.run(sent(sidecar))
-    app.wait_lines("begin", app.at_once)
+    app.wait_lines("begin", AT_ONCE)
     app.process.send(signal.SIGTERM)
     wait_for(lambda: "to finish" in app.output, SECONDS, "the stop", poll=0.01)
     app.process.send(signal.SIGTERM)

@@ -19,8 +19,7 @@ from uuid import uuid4
 import pytest
 
 from meshq import Mesh, Problem, SyncMesh
-from meshq.sdk.transport.http import MOST
-from tests.contract.sdk.sidecars import WAYS, SidecarPair, embedded, sidecar_pair
+from tests.contract.sdk.sidecars import SidecarPair, embedded, sidecar_pair
 from tests.support import ROOT
 from tests.support.processes.pods import ask, environment
 from tests.support.servers.processes import wait_for
@@ -28,9 +27,9 @@ from tests.support.servers.processes import wait_for
 SECONDS = 60
 
 
-@pytest.fixture(scope="module", params=WAYS)
-def over(request: pytest.FixtureRequest) -> Iterator[SidecarPair]:
-    with sidecar_pair(request.param, embedded) as found:
+@pytest.fixture(scope="module")
+def over() -> Iterator[SidecarPair]:
+    with sidecar_pair(embedded) as found:
         yield found
 
 
@@ -56,7 +55,7 @@ async def item(mesh: Mesh, number: int) -> None:
 
 
 def test_eight_threads_and_one_blocking_mesh(over: SidecarPair) -> None:
-    with SyncMesh(url_of(over), link=over.way == "link") as mesh:
+    with SyncMesh(url_of(over)) as mesh:
 
         def calls(thread: int) -> list[int]:
             return [mesh.call("orders", f"/items/{thread * 1000 + at}")["id"] for at in range(50)]
@@ -64,13 +63,13 @@ def test_eight_threads_and_one_blocking_mesh(over: SidecarPair) -> None:
         with ThreadPoolExecutor(8) as pool:
             found = list(pool.map(calls, range(8)))
         assert found == [[thread * 1000 + at for at in range(50)] for thread in range(8)]
-        assert links(over) == (1 if over.way == "link" else 0)
+        assert links(over) == 1
     no_links(over)
 
 
 def test_a_blocking_mesh_that_is_closed_lets_go_of_everybody(over: SidecarPair) -> None:
     run = uuid4().hex
-    mesh = SyncMesh(url_of(over), link=over.way == "link")
+    mesh = SyncMesh(url_of(over))
     with ThreadPoolExecutor(4) as pool:
         waiting = [pool.submit(mesh.call, "orders", f"POST /held/{run}") for _ in range(4)]
         asyncio.run(over.seen.count(run, 4))
@@ -91,7 +90,7 @@ def test_a_blocking_mesh_in_a_context_variable_ends_with_it(over: SidecarPair) -
 
     def handle_request() -> tuple[threading.Thread, object]:
         before = threading.enumerate()
-        mesh = SyncMesh(url_of(over), link=over.way == "link")
+        mesh = SyncMesh(url_of(over))
         kept.set(mesh)
         large = bytes(2**20)  # asyncio reads it in pieces
         assert mesh.call("orders", "POST /raw", large, returns=bytes, timeout=SECONDS) == large
@@ -111,7 +110,7 @@ def test_a_blocking_mesh_in_a_context_variable_ends_with_it(over: SidecarPair) -
 
 def test_ctrl_c_in_a_blocking_call(over: SidecarPair) -> None:
     run = uuid4().hex
-    with SyncMesh(url_of(over), link=over.way == "link") as mesh:
+    with SyncMesh(url_of(over)) as mesh:
         mesh.ready()
 
         def interrupt() -> None:
@@ -130,7 +129,7 @@ def test_ctrl_c_in_a_blocking_call(over: SidecarPair) -> None:
 
 
 def test_one_mesh_on_two_loops_at_once(over: SidecarPair) -> None:
-    mesh = Mesh(url_of(over), link=over.way == "link")
+    mesh = Mesh(url_of(over))
     both = threading.Barrier(2)
 
     async def use(first: int) -> None:
@@ -146,7 +145,7 @@ def test_one_mesh_on_two_loops_at_once(over: SidecarPair) -> None:
 
 def test_one_mesh_in_one_asyncio_run_after_the_other(over: SidecarPair) -> None:
     """Without close: what is open ends with the loop, so nothing warns (here warnings are errors) and no link stays."""
-    mesh = Mesh(url_of(over), link=over.way == "link")
+    mesh = Mesh(url_of(over))
     for number in range(3):
         asyncio.run(item(mesh, number))
         assert len(mesh._transports) == 1  # not one for each loop that there ever was
@@ -161,7 +160,7 @@ def test_a_forked_worker_has_connections_of_its_own(
     over: SidecarPair, scene: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = uuid4().hex
-    command = [sys.executable, "-W", "error", "-m", "tests.fault.sdk_fork", scene, url_of(over), over.way, run]
+    command = [sys.executable, "-W", "error", "-m", "tests.fault.sdk_fork", scene, url_of(over), run]
     process = subprocess.Popen(
         command, cwd=ROOT, env=environment({}), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
@@ -242,7 +241,7 @@ def test_cancelled_at_every_await(over: SidecarPair, work: Work, is_open: bool) 
         """How often it was cancelled."""
         times = 0
         while True:
-            mesh = Mesh(url_of(over), link=over.way == "link")
+            mesh = Mesh(url_of(over))
             if is_open:
                 await mesh.ready()
             cancelling = CancelledAt(times + 1, work(mesh, uuid4().hex))
@@ -258,7 +257,7 @@ def test_cancelled_at_every_await(over: SidecarPair, work: Work, is_open: bool) 
             assert task.cancelled() or task.exception() is None  # what had its answer already may as well end well
             times += 1
 
-    assert asyncio.run(scene()) >= (0 if work is _open_and_close else 1)  # over HTTP closing is waiting for nobody
+    assert asyncio.run(scene()) >= (0 if work is _open_and_close else 1)
     no_links(over)
 
 
@@ -267,6 +266,6 @@ async def _awaited(work: CancelledAt) -> None:
 
 
 def busy(mesh: Mesh) -> int:
-    """Requests without an answer, or connections that are in use."""
+    """Requests without an answer."""
     way: Any = mesh.transport.way
-    return int(way._link.busy) if hasattr(way, "_link") else MOST - int(way._room._value)
+    return int(way._link.busy)

@@ -55,7 +55,7 @@ OWNERS = {
     "h2": ("meshq.adapters.http.http2", "meshq.adapters.http.http2_session"),
     "hpack": ("meshq.adapters.http.http2_session",),
     "hyperframe": ("meshq.adapters.http.http2_session",),
-    "h11": ("meshq.sdk.transport", "meshq.adapters.http.asgi"),
+    "h11": ("meshq.adapters.http.asgi",),
     "uvicorn": ("meshq.adapters.http.asgi",),
     "opentelemetry": ("meshq.adapters.tracing",),
     "yaml": ("meshq.kube.manifest",),

@@ -5,23 +5,21 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, assert_type
 
-from fastapi import FastAPI
+from fastapi import APIRouter, Depends, FastAPI
 from pydantic import BaseModel
 
+import meshq
 from meshq import (
     AppError,
     CallError,
-    CallNext,
     Code,
     Context,
-    Depends,
     Mesh,
     MeshError,
     Problem,
     Published,
     Reply,
     Retry,
-    Router,
     Service,
     ServiceView,
     SyncContext,
@@ -89,7 +87,7 @@ async def calls(mesh: Mesh, order: Order) -> None:
     assert_type(await mesh.service("orders"), ServiceView)
     await mesh.describe(metadata={"zone": "a"}, capacity=8)
     await mesh.pause("a walk", duration=MINUTE)
-    async with Mesh("http://127.0.0.1:3600", token="t", link=True, health_timeout=5) as other:
+    async with Mesh("http://127.0.0.1:3600", token="t", health_timeout=5) as other:
         assert_type(other, Mesh)
 
 
@@ -146,45 +144,18 @@ async def create(order: Order, ctx: Context) -> Receipt:
     return Receipt(len(order.id))
 
 
-@orders.get("/orders/{id}")
-def find(id: int, limit: int = 10) -> Reply[Order]:
-    return Reply(Order(id=str(id)), status=200, headers={"X-Limit": str(limit)})
-
-
 def customer_of(ctx: Context) -> str:
     return ctx.headers["x-customer"]
 
 
-class Page:
-    def __init__(self, limit: int = 10) -> None:
-        self.limit = limit
-
-
 Customer = Annotated[str, Depends(customer_of)]
-parcels = Router(prefix="/parcels", dependencies=[Depends(customer_of)])
-orders.include_router(parcels, prefix="/v1")
-orders.dependency_overrides[customer_of] = lambda: "zoe"
-
-
-@parcels.post("/", status_code=201)
-async def send_parcel(order: Order, page: Annotated[Page, Depends()]) -> Order:
-    return order
+parcels = APIRouter(prefix="/parcels")
 
 
 @parcels.get("/")
 def mine(customer: Customer, ctx: SyncContext) -> list[Order]:
     assert_type(ctx.mesh, SyncMesh)
     return ctx.mesh.call("orders", "/of/{customer}", params={"customer": customer}, returns=list[Order])
-
-
-@orders.middleware
-async def marked(ctx: Context, call_next: CallNext) -> Reply:
-    return await call_next(ctx)
-
-
-@orders.exception_handler(LookupError)
-async def missing(ctx: Context, error: LookupError) -> Problem:
-    return Problem("not-found", str(error), status=404)
 
 
 @orders.on("payments.settled@2", mode="ordered", filter={"ce-subject": "a"})
@@ -199,7 +170,6 @@ def upgraded(old: SettledV1) -> SettledV2:
 
 async def decorators_keep_types(ctx: Context) -> None:
     assert_type(await create(Order(id="a"), ctx), Receipt)
-    assert_type(find(7), Reply[Order])
     assert_type(await settled(SettledV2(amount=1), ctx), None)
     assert_type(upgraded(SettledV1(cents=1)), SettledV2)
 
@@ -210,4 +180,8 @@ app = FastAPI(lifespan=orders.serving)
 async def serve() -> None:
     async with orders.serving():
         pass
-    await orders.subscribe("/mesh")
+
+
+def main() -> None:
+    meshq.run(app)
+    orders.run()

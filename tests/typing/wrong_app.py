@@ -1,7 +1,7 @@
 """What a type checker has to find in a user's code: on each line that ends with `# wrong`, an error, and on no other."""
 
 import meshq
-from meshq import Context, Mesh, Reply, Service
+from meshq import Context, Mesh, Service
 
 orders = Service("orders", version=2)  # wrong
 
@@ -18,13 +18,12 @@ async def calls(mesh: Mesh) -> None:
 
 
 @orders.get("/a")
-async def handler(ctx: Context) -> Reply:
+async def handler(ctx: Context) -> None:
     if ctx.attempt == 1:
         ctx.retry("soon")  # wrong
-    return Reply(status="200")  # wrong
 
 
 orders.on("a.b", mode="sometimes")  # wrong
-orders.get("/b", status_code="201")  # wrong
+meshq.run("orders:app")  # wrong
 meshq.Servcie("orders")  # wrong
 print(handler())  # wrong

@@ -10,7 +10,7 @@ from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import PATH, PROTOCOL
 from meshq.sdk.problem import MeshError, mesh_error
-from meshq.sdk.transport.ways import NoLink, NotSent, SidecarAddress, without_context
+from meshq.sdk.transport.ways import NotSent, SidecarAddress, without_context
 
 OPEN_WITHIN = 5.0
 """Seconds for the connection and the 101."""
@@ -43,7 +43,7 @@ class LinkWay(asyncio.Protocol):
         self._link: Link | None = None
 
     async def open(self) -> None:
-        """Returns once the sidecar said HELLO. Raises OSError, NoLink."""
+        """Returns once the sidecar said HELLO. Raises OSError, MeshError."""
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(OPEN_WITHIN):
@@ -69,11 +69,11 @@ class LinkWay(asyncio.Protocol):
         head, end, rest = self._head.partition(b"\r\n\r\n")
         if not end:
             if len(self._head) > MAX_HEAD:
-                self._fail(NoLink("the server there is not a sidecar"))
+                self._fail(_refusal(self._reach.url, ""))
             return
         status = head[:13].partition(b" ")[2][:3]
         if status != b"101":
-            self._fail(_refusal(status, rest))
+            self._fail(_refusal(self._reach.url, status.decode("latin-1")))
             return
         if self._opened.done():  # `open` has given up
             return
@@ -146,11 +146,14 @@ class LinkWay(asyncio.Protocol):
             await self._link.closed.wait()
 
 
-def _refusal(status: bytes, body: bytes) -> Exception:
-    """OSError (try again) if the sidecar is starting or full; NoLink (use HTTP) if it offers or allows no link."""
-    if status.startswith(b"5"):
-        return OSError(f"it answered {status.decode('latin-1')}")
-    return NoLink(f"it answered {status.decode('latin-1')} to {PROTOCOL}: {body[:200].decode('utf-8', 'replace')}")
+def _refusal(url: str, status: str) -> Exception:
+    """Return OSError, which is retried, if the sidecar is starting or overloaded; otherwise a permanent MeshError."""
+    if status.startswith("5") or status == "429":
+        return OSError(f"it responded with {status}")
+    if status in ("401", "403"):
+        return mesh_error(Code.DENIED, f"the sidecar at {url} denied access: set MESHQ_TOKEN to its MESHQ_API_TOKEN")
+    detail = f"the server at {url} is not a sidecar (status {status!r}): set MESHQ_URL to the sidecar's MESHQ_PORT"
+    return mesh_error(Code.UNAVAILABLE, detail, retryable=False)
 
 
 def _resolve(answer: "asyncio.Future[HttpResponse | Failed]", outcome: HttpResponse | Failed) -> None:

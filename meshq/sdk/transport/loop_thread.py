@@ -141,7 +141,7 @@ CANCEL_AGAIN = 1.0
 
 
 async def end_tasks(*tasks: "asyncio.Task[Any]") -> None:
-    """Cancel the tasks until they have ended. The task of a handler that is not async first waits for its thread."""
+    """Cancel the tasks until they have ended."""
     ended = asyncio.gather(*tasks, return_exceptions=True)
     while not ended.done():
         for task in tasks:

@@ -1,5 +1,4 @@
-"""Chooses the connection to the sidecar: the link if the sidecar offers it, otherwise HTTP. Requests and answers are
-the same on both.
+"""Keeps a link to the sidecar open.
 
 A `Transport` belongs to one event loop. It opens when it is first used, waits for a sidecar that has not started yet,
 and opens again after the sidecar was restarted. MESHQ_URL, MESHQ_TOKEN and MESHQ_HEALTH_TIMEOUT say where the sidecar
@@ -95,15 +94,11 @@ class NotSent(Exception):
     request can safely be repeated on a new connection."""
 
 
-class NoLink(Exception):
-    """The server offers no link."""
-
-
 class SidecarConnection(Protocol):
-    """One kind of connection to the sidecar."""
+    """A connection to the sidecar: the link, or in a TestMesh a relay to another event loop."""
 
     async def open(self) -> None:
-        """Raises OSError, NoLink."""
+        """Raises OSError if another attempt may succeed, or MeshError if the sidecar rejects the link."""
 
     @property
     def usable(self) -> bool: ...
@@ -142,19 +137,15 @@ def without_context(opening: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
 
 
 class Transport:
-    """`new_way` makes a connection: a link if it is given True, else one over HTTP. `wants_link` None: use the link if
-    it is offered."""
+    """`new_way` creates a connection that is not open yet."""
 
-    def __init__(
-        self, reach: SidecarAddress, new_way: Callable[[bool], SidecarConnection], wants_link: bool | None = None
-    ) -> None:
+    def __init__(self, reach: SidecarAddress, new_way: Callable[[], SidecarConnection]) -> None:
         self.users = 0
         """The number of open `async with` blocks."""
         self.poll_slots = asyncio.Semaphore(MAX_POLLING)
         """Keeps the sidecar's load constant, however many tickets wait."""
         self._reach = reach
         self._new_way = new_way
-        self._wants_link = wants_link
         self._way: SidecarConnection | None = None
         self._past: SidecarConnection | None = None
         """The previous connection, to a sidecar that was leaving and may still answer open requests."""
@@ -218,10 +209,11 @@ class Transport:
         since, pause = loop.time(), FIRST_PAUSE
         while not self._closing.is_set():
             try:
-                self._way = await self._opened()
-                self._silent = False
+                way = self._new_way()
+                await way.open()
+                self._way, self._silent = way, False
                 return
-            except (OSError, NoLink) as error:
+            except OSError as error:
                 self._fault = str(error)
             if self._silent and loop.time() - since >= SILENT:
                 self._silent = False
@@ -234,20 +226,6 @@ class Transport:
                 await asyncio.wait_for(self._closing.wait(), pause * random.uniform(0.5, 1.5))
             pause = min(2 * pause, LONGEST_PAUSE)
         raise closed()
-
-    async def _opened(self) -> SidecarConnection:
-        """Raises OSError, or NoLink if the link is required and not offered."""
-        if self._wants_link is not False:
-            way = self._new_way(True)
-            try:
-                await way.open()
-                return way
-            except NoLink:
-                if self._wants_link:
-                    raise
-        way = self._new_way(False)
-        await way.open()
-        return way
 
     async def close(self) -> None:
         """Calls that are still waiting for a sidecar get MeshError `unavailable`."""

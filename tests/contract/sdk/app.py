@@ -6,9 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from fastapi import Request, Response
+from fastapi.responses import PlainTextResponse
 from pydantic import BaseModel, Field
 
-from meshq import Context, Mesh, Problem, Reply, Service, SyncMesh
+from meshq import Context, Mesh, Problem, Service, SyncMesh
 
 
 class Order(BaseModel):
@@ -51,8 +53,6 @@ KINDS: dict[str, Any] = {
     "bytes": b"\x00\xff",
     "text": "grün",
     "none": None,
-    "reply": Reply({"id": 7}, status=201, headers={"Location": "/orders/7", "X-Name": "Zoë"}),
-    "refusal": Reply(b"no tea", status=418, content_type="text/x-tea"),
 }
 
 
@@ -122,16 +122,27 @@ def _answers(service: Service) -> None:
         return Parcel(parcel.id[::-1], parcel.size, [*parcel.tags, "seen"])
 
     @service.post("/any")
-    async def any_body(body: Any, ctx: Context) -> Any:
-        return {"body": body.hex() if isinstance(body, bytes) else body, "type": ctx.headers.get("content-type", "")}
+    async def any_body(request: Request) -> dict[str, str]:
+        return {"body": (await request.body()).hex(), "type": request.headers.get("content-type", "")}
 
     @service.post("/raw")
-    async def raw(body: bytes) -> bytes:
-        return body[::-1]
+    async def raw(request: Request) -> Response:
+        return Response((await request.body())[::-1], media_type="application/octet-stream")
 
+    @service.head("/kinds/{kind}")
     @service.get("/kinds/{kind}")
     async def kinds(kind: str) -> Any:
-        return KINDS[kind]
+        value = KINDS[kind]
+        return Response(value, media_type="application/octet-stream") if isinstance(value, bytes) else value
+
+    @service.get("/created", status_code=201)
+    async def created(response: Response) -> dict[str, int]:
+        response.headers.update({"Location": "/orders/7", "X-Name": "Zoë"})
+        return {"id": 7}
+
+    @service.get("/teapot")
+    async def teapot() -> Response:
+        return PlainTextResponse("no tea", 418)
 
     @service.get("/items/{id}")
     async def item(id: int, limit: int = 10, name: str | None = None) -> dict[str, Any]:
@@ -146,7 +157,7 @@ def _answers(service: Service) -> None:
         return {"main": threading.current_thread().name == "world", "caller": ctx.caller_claimed}
 
     @service.post("/fields")
-    async def fields(ctx: Context) -> Reply:
+    async def fields(ctx: Context, response: Response) -> dict[str, Any]:
         own = {name: value for name, value in ctx.headers.items() if name.startswith("x-")}
         said = {
             "key": ctx.key,
@@ -155,7 +166,8 @@ def _answers(service: Service) -> None:
             "attempt": ctx.attempt,
             "id": ctx.message_id,
         }
-        return Reply({**own, **said}, headers={"X-Back": ctx.headers.get("x-there", "")})
+        response.headers["X-Back"] = ctx.headers.get("x-there", "")
+        return {**own, **said}
 
 
 def _ends(service: Service, seen: Seen, held: Held) -> None:

@@ -1,8 +1,7 @@
-"""What the SDK's suite runs on: two sidecars, of `checkout`, which calls, and of `orders` (sdk_app.py), which is called; over the
+"""What the SDK's suite runs on: two sidecars, of `checkout`, which calls, and of `orders` (app.py), which is called; over the
 embedded broker or over RabbitMQ and Redis. All of it lives on one event loop in a thread, because the tests' own loops come and go."""
 
 import asyncio
-import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -30,7 +29,6 @@ from tests.support.servers.processes import free_port
 
 T = TypeVar("T")
 
-WAYS = ("link", "http")
 APIS = ("async", "sync")
 TOPIC = "orders.v2"
 SECONDS = 90
@@ -68,8 +66,7 @@ def servers_at(broker_url: str, registry_url: str, clock: Clock) -> Servers:
 class SidecarPair:
     """Use: `with sidecar_pair(...)`. What it has is on its own loop; `run` has a coroutine run there."""
 
-    def __init__(self, way: str, loop: asyncio.AbstractEventLoop, make: Callable[[Clock], Servers]) -> None:
-        self.way = way
+    def __init__(self, loop: asyncio.AbstractEventLoop, make: Callable[[Clock], Servers]) -> None:
         self.seen = Seen()
         self.held = Held()
         self.urls = {service: f"http://127.0.0.1:{free_port()}" for service in ("checkout", "orders")}
@@ -84,18 +81,8 @@ class SidecarPair:
         clock = SystemClock()
         servers = self._make(clock)
         self.largest = servers.largest
-        app_port = free_port()
-        os.environ["PORT"] = str(app_port)
-        sidecars = [
-            await self._sidecar(servers, clock, "checkout", {}),
-            await self._sidecar(
-                servers, clock, "orders", {"MESHQ_APP_PORT": str(app_port)} if self.way == "http" else {}
-            ),
-        ]
-        mesh, blocking = (
-            Mesh(self.urls["orders"], link=self.way == "link"),
-            SyncMesh(self.urls["orders"], link=self.way == "link"),
-        )
+        sidecars = [await self._sidecar(servers, clock, service) for service in self.urls]
+        mesh, blocking = Mesh(self.urls["orders"]), SyncMesh(self.urls["orders"])
         self.client = servers.broker("desk")
         await self.client.open()
         self.dead = await _dead_letters(self.client, clock)
@@ -114,7 +101,7 @@ class SidecarPair:
             await self.client.close()
             await servers.close()
 
-    async def _sidecar(self, servers: Servers, clock: Clock, service: str, more: dict[str, str]) -> Sidecar:
+    async def _sidecar(self, servers: Servers, clock: Clock, service: str) -> Sidecar:
         environment = {
             "MESHQ_SERVICE": service,
             "MESHQ_SERVICE_VERSION": "2.0.0",
@@ -126,7 +113,6 @@ class SidecarPair:
             "MESHQ_APP_CONCURRENCY": "64",
             "MESHQ_RETRY": "2:1s",
             "MESHQ_DRAIN_TIMEOUT": "5s",
-            **more,
         }
         settings = with_instance(load(environment))
         sidecar = Sidecar(settings, servers.broker(service), servers.registry(), servers.store(), clock)
@@ -156,12 +142,11 @@ async def _dead_letters(client: Broker, clock: Clock) -> DeadLetters:
 
 
 @contextmanager
-def sidecar_pair(way: str, make: Callable[[Clock], Servers]) -> Iterator[SidecarPair]:
-    before = os.environ.get("PORT")
+def sidecar_pair(make: Callable[[Clock], Servers]) -> Iterator[SidecarPair]:
     loop = uvloop.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="pair")
     thread.start()
-    found = SidecarPair(way, loop, make)
+    found = SidecarPair(loop, make)
     living = found.living()
     try:
         found.run(living.__aenter__())
@@ -175,9 +160,6 @@ def sidecar_pair(way: str, make: Callable[[Clock], Servers]) -> Iterator[Sidecar
         thread.join()
         loop.run_until_complete(loop.shutdown_default_executor())
         loop.close()
-        os.environ.pop("PORT")
-        if before is not None:
-            os.environ["PORT"] = before
 
 
 # --- one suite over both ------------------------------------------------------------------------------------------------------
@@ -196,12 +178,12 @@ class SdkClients:
 
     @asynccontextmanager
     async def mesh(self, service: str = "checkout") -> AsyncIterator[Any]:
-        url, link = self.pair.urls[service], self.pair.way == "link"
+        url = self.pair.urls[service]
         if self.api == "async":
-            async with Mesh(url, link=link) as mesh:
+            async with Mesh(url) as mesh:
                 yield mesh
         else:
-            with SyncMesh(url, link=link) as blocking:
+            with SyncMesh(url) as blocking:
                 yield Blocking(blocking)
                 await asyncio.to_thread(blocking.close)
 

@@ -1,19 +1,17 @@
-"""The SDK: the same results and the same errors over the link and over HTTP, async and blocking, over every broker."""
+"""The SDK: the same results and the same errors, async and blocking, over every broker."""
 
 import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from functools import partial
 from itertools import product
 from typing import Any
 from uuid import uuid4
 
-import msgpack
 import pytest
 
-from meshq import CallError, Problem, Published, Reply, Retry
+from meshq import CallError, Published, Reply, Retry
 from tests.contract.sdk.app import KINDS, Order, Parcel, Receipt, SettledV1, SettledV2
 from tests.contract.sdk.sidecars import APIS, SdkClients, SidecarPair, embedded, servers_at, sidecar_pair
 from tests.support.servers.rabbitmq import Cluster
@@ -38,10 +36,10 @@ def servers(request: pytest.FixtureRequest) -> Iterator[Callable[[Any], Any]]:
     cluster.delete_vhost(vhost)
 
 
-@pytest.fixture(scope="module", params=["link", pytest.param("http", marks=pytest.mark.long)])  # HTTP is the fallback
-def over(request: pytest.FixtureRequest, servers: Callable[[Any], Any]) -> Iterator[SidecarPair]:
-    with ExitStack() as stack:
-        yield stack.enter_context(sidecar_pair(request.param, servers))
+@pytest.fixture(scope="module")
+def over(servers: Callable[[Any], Any]) -> Iterator[SidecarPair]:
+    with sidecar_pair(servers) as pair:
+        yield pair
 
 
 @pytest.fixture(params=APIS)
@@ -55,8 +53,8 @@ def run() -> str:
     return f"r{uuid4().hex[:12]}"
 
 
-async def refused(call: Any) -> Problem:
-    with pytest.raises(Problem) as caught:
+async def refused(call: Any) -> CallError:
+    with pytest.raises(CallError) as caught:
         await call
     return caught.value
 
@@ -74,50 +72,37 @@ async def test_models_and_dataclasses_go_and_come(sdk: SdkClients) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "kind", "content_type"),
+    ("body", "encoded", "content_type"),
     [
-        ({"a": [1, 2.5, None, "grün"]}, {"a": [1, 2.5, None, "grün"]}, "application/json"),
-        ([], [], "application/json"),
-        (False, False, "application/json"),
-        ("grün", "grün", "text/plain; charset=utf-8"),
-        (b"\x00\xff", "00ff", "application/octet-stream"),
-        (None, None, ""),
+        ({"a": [1, 2.5, None, "grün"]}, '{"a":[1,2.5,null,"grün"]}'.encode(), "application/json"),
+        ([], b"[]", "application/json"),
+        (False, b"false", "application/json"),
+        ("grün", "grün".encode(), "text/plain; charset=utf-8"),
+        (b"\x00\xff", b"\x00\xff", "application/octet-stream"),
+        (None, b"", ""),
     ],
 )
-async def test_a_body_arrives_as_what_it_is(sdk: SdkClients, body: Any, kind: Any, content_type: str) -> None:
+async def test_a_body_arrives_as_what_it_is(sdk: SdkClients, body: Any, encoded: bytes, content_type: str) -> None:
     async with sdk.mesh() as mesh:
-        assert await mesh.call("orders", "POST /any", body) == {"body": kind, "type": content_type}
+        assert await mesh.call("orders", "POST /any", body) == {"body": encoded.hex(), "type": content_type}
 
 
-async def test_msgpack_by_content_type_both_ways(sdk: SdkClients) -> None:
-    async with sdk.mesh() as mesh:
-        there = partial(
-            mesh.call, "orders", content_type="application/msgpack", headers={"Accept": "application/msgpack"}
-        )
-        assert await there("POST /order", Order(id="m", amount=2), returns=Receipt) == Receipt(order="m", total=4)
-        assert await there("POST /parcel", Parcel("ab", 1.0), returns=Parcel) == Parcel("ba", 1.0, ["seen"])
-        assert msgpack.unpackb(await there("POST /order", {"id": "m", "amount": 2}, returns=bytes)) == {
-            "order": "m",
-            "total": 4,
-        }
-
-
-@pytest.mark.parametrize("kind", ["model", "dataclass", "dict", "list", "number", "bytes", "text", "none"])
+@pytest.mark.parametrize("kind", KINDS)
 async def test_every_kind_of_answer(sdk: SdkClients, kind: str) -> None:
     value = KINDS[kind]
     async with sdk.mesh() as mesh:
         assert await mesh.call("orders", f"/kinds/{kind}", returns=type(value)) == value
         whole = await mesh.call("orders", f"/kinds/{kind}", returns=Reply)
-        assert whole.status == (204 if value is None else 200)
+        assert whole.status == 200
         assert whole.headers["meshq-served-by"].startswith("orders/2.0.0/")
 
 
 async def test_a_reply_has_a_status_and_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
-        reply = await mesh.call("orders", "GET /kinds/reply", returns=Reply)
+        reply = await mesh.call("orders", "GET /created", returns=Reply)
         assert (reply.status, reply.body, reply.content_type) == (201, {"id": 7}, "application/json")
         assert (reply.headers["location"], reply.headers["x-name"]) == ("/orders/7", "Zoë")
-        problem = await refused(mesh.call("orders", "/kinds/refusal"))
+        problem = await refused(mesh.call("orders", "/teapot"))
         assert (problem.status, problem.code, problem.detail, problem.by_mesh) == (418, "app-error", "no tea", False)
         assert await mesh.call("orders", "HEAD /kinds/dict") is None
         length = str(len(await mesh.call("orders", "/kinds/dict", returns=bytes)))
@@ -151,9 +136,8 @@ async def test_paths_and_queries(sdk: SdkClients) -> None:
         assert await mesh.call("orders", "/items/7") == {"id": 7, "limit": 10, "name": None}
         assert await mesh.call("orders", "/files/a/b%20c/d") == "a/b c/d"
         problem = await refused(mesh.call("orders", "/items/seven?limit=3"))
-        assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == ("invalid", 422, ["id"])
+        assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == ("invalid", 422, ["path", "id"])
         assert (await refused(mesh.call("orders", "/nowhere"))).status == 404
-        assert (await refused(mesh.call("orders", "DELETE /order"))).status == 405
         assert await mesh.call("orders", "/thread") == {"main": False, "caller": "checkout"}
 
 
@@ -178,10 +162,7 @@ async def test_validation_says_which_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         problem = await refused(mesh.call("orders", "POST /order", {"id": 5, "amount": -1}))
         assert (problem.code, problem.status, problem.retryable) == ("invalid", 422, False)
-        assert sorted(tuple(each["loc"]) for each in problem.fields["errors"]) == [("amount",), ("id",)]
-        assert (await refused(mesh.call("orders", "POST /order", b"{", content_type="application/json"))).status == 422
-        assert (await refused(mesh.call("orders", "POST /order", "tea", content_type="text/x-tea"))).status == 415
-        assert (await refused(mesh.call("orders", "POST /order"))).status == 422
+        assert sorted(tuple(each["loc"]) for each in problem.fields["errors"]) == [("body", "amount"), ("body", "id")]
         problem = await refused(mesh.call("orders", "/kinds/dict", returns=Receipt))
         assert (problem.code, problem.status, problem.by_mesh) == ("invalid", 502, False)
 
@@ -302,7 +283,11 @@ async def test_invalid_ones_are_dead_with_the_fields(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
         ticket = await mesh.send("orders", "POST /order", {"id": "a", "amount": 0})
         problem = await refused(ticket.result(timeout=60))
-        assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == ("invalid", 422, ["amount"])
+        assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == (
+            "invalid",
+            422,
+            ["body", "amount"],
+        )
         letter = await sdk.dead_letter(ticket.id)
         assert (letter["reason"], letter["status"], letter["attempts"]) == ("rejected", 422, 1)
 

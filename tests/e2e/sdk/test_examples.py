@@ -26,8 +26,8 @@ def post(url: str, path: str, document: Any) -> Any:
 # --- in frameworks ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long  # test_mounted.py covers the same integration
-def test_a_fastapi_app_serves_people_and_the_mesh_on_one_event_loop(tmp_path: Path) -> None:
+@pytest.mark.long  # test_asgi.py covers the same integration
+def test_a_fastapi_app_serves_people_and_the_mesh(tmp_path: Path) -> None:
     with running_example("fastapi", tmp_path / "examples") as example:
         people, mesh = example.ports["boxoffice"], example.sidecars["seats"]
         booked = post(people, "/bookings", {"show": "hamlet", "count": 2})
@@ -39,7 +39,6 @@ def test_a_fastapi_app_serves_people_and_the_mesh_on_one_event_loop(tmp_path: Pa
         asked = ask(mesh, "GET", "/v1/call/boxoffice/bookings?show=hamlet")
         assert (asked.status, asked.body) == (200, {"booked": 2})
         assert asked.headers["Meshq-Served-By"].startswith("boxoffice/1.0.0/")
-        # What no handler takes is the app's own.
         assert ask(mesh, "GET", "/v1/call/boxoffice/news").body == []
         assert post(mesh, "/v1/call/boxoffice/bookings", {"show": "faust", "count": 1}).status == 404
         assert "/news" in ask(mesh, "GET", "/v1/call/boxoffice/openapi.json").body["paths"]
@@ -53,15 +52,15 @@ def test_a_fastapi_app_serves_people_and_the_mesh_on_one_event_loop(tmp_path: Pa
     assert "Traceback" not in example.dev.text
 
 
-@pytest.mark.long  # test_mounted.py covers the same integration
-def test_a_flask_app_calls_the_mesh_and_has_handlers_for_it(tmp_path: Path) -> None:
+@pytest.mark.long  # SyncMesh and `subscribe` have their own tests
+def test_a_flask_app_calls_the_mesh_and_receives_calls_and_events(tmp_path: Path) -> None:
     with running_example("flask", tmp_path / "examples") as example:
         people, mesh = example.ports["guestbook"], example.sidecars["words"]
         for text, status in (("how nice", 201), ("drat and fiddlesticks", 422), ("a lovely squid", 201)):
             answer = ask(people, "POST", "/", text)
             assert answer.status == status, answer.text
             assert status == 201 or "not in this book: drat, fiddlesticks" in answer.text
-        count = ask(mesh, "GET", "/v1/call/guestbook/mesh/count")
+        count = ask(mesh, "GET", "/v1/call/guestbook/count")
         assert (count.status, count.body) == (200, {"entries": 2})
         assert count.headers["Meshq-Served-By"].startswith("guestbook/1.0.0/")
 
@@ -136,7 +135,8 @@ def test_both_orders_have_one_api(shop: Example, major: str, version: str) -> No
     url, api = shop.sidecars["storefront"], f"/v1/call/orders@{major}/orders"
     placed = post(url, api, {**LINE, "item": f"kettle {major}"})
     order = placed.body
-    assert (placed.status, placed.headers["Location"]) == (201, f"{api}/{order['id']}")
+    headers = {name.lower(): value for name, value in placed.headers.items()}
+    assert (placed.status, headers["location"]) == (201, f"{api}/{order['id']}")
     assert placed.headers["Meshq-Served-By"].startswith(f"orders/{version}/")
     assert (order["state"], order["total_cents"], order["id"][:2]) == ("placed", 1350, f"{major}-")
     assert ask(url, "GET", f"{api}/{order['id']}").body == order

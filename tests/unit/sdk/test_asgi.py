@@ -1,252 +1,112 @@
-"""A service as an ASGI application: requests and answers, where it is mounted, hanging up, and its lifespan. The other side of the
-protocol is played here; a real server plays it in tests/e2e/sdk/test_mounted.py."""
+"""Any ASGI application on the link."""
 
 import asyncio
-from collections.abc import AsyncIterator, MutableMapping
-from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
+from starlette.types import Receive, Scope, Send
 
-from meshq import Context, Mesh, Reply, Service
-from meshq.core.http import Headers
-from meshq.sdk.bodies import MAX_BODY
+from meshq import AppError, Context, MeshError, Reply, Service
+from meshq.testing import TestMesh, run
 
-Message = MutableMapping[str, Any]
-DEADLINE_SECONDS = 60
-GONE: Message = {"type": "http.disconnect"}
+START = {"type": "http.response.start", "status": 200, "headers": [(b"set-cookie", b"a=1"), (b"content-length", b"4")]}
 
 
-def a_service(**more: Any) -> Service:
-    # Where nobody listens: a subscription fails at once.
-    service = Service("orders", mesh=Mesh("http://127.0.0.1:1", health_timeout=0.01), **more)
+@run
+async def test_request_and_chunked_response_pass_through_an_app_without_lifespan_support() -> None:
+    seen: list[Any] = []
 
-    @service.get("/orders/{name}")
-    async def find(name: str, ctx: Context, limit: int = 7) -> dict[str, object]:
-        return {"name": name, "limit": limit, "id": ctx.message_id, "target": ctx.request.target.decode()}
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        assert scope["type"] == "http"
+        seen.extend((scope, await receive()))
+        await send(START)
+        await send({"type": "http.response.body", "body": b"ab", "more_body": True})
+        await send({"type": "http.response.body", "body": b"cd"})
 
-    @service.post("/length")
-    async def length(body: bytes, ctx: Context) -> Reply:
-        return Reply(f"{len(body)} {ctx.request.body is None}", status=201, headers={"X-Seen": "yes"})
-
-    @service.delete("/orders/{name}")
-    async def drop(name: str) -> None:
-        return None
-
-    return service
-
-
-def scope(method: str, path: str, headers: Headers | None = None, **more: Any) -> Message:
-    path, _, query = path.partition("?")
-    given = {"type": "http", "method": method, "path": path, "query_string": query.encode(), "headers": headers or []}
-    return {**given, **more}
-
-
-class Caller:
-    """What a server does for one connection. `gone` is set when the other end hangs up."""
-
-    def __init__(self, *messages: Message) -> None:
-        self.gone = asyncio.Event()
-        self.sent: list[Message] = []
-        self._messages = list(messages)
-
-    async def receive(self) -> Message:
-        if self._messages:
-            return self._messages.pop(0)
-        await self.gone.wait()
-        return GONE
-
-    async def send(self, message: Message) -> None:
-        self.sent.append(message)
-
-    @property
-    def answer(self) -> tuple[int, dict[bytes, bytes], bytes]:
-        start, body = self.sent
-        assert (start["type"], body["type"]) == ("http.response.start", "http.response.body")
-        return start["status"], dict(start["headers"]), body["body"]
-
-
-def asked(app: Any, given: Message, *messages: Message) -> tuple[int, dict[bytes, bytes], bytes]:
-    async def ask() -> tuple[int, dict[bytes, bytes], bytes]:
-        caller = Caller(*(messages or [{"type": "http.request"}]))
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            await app(given, caller.receive, caller.send)
-        return caller.answer
-
-    return asyncio.run(ask())
-
-
-def test_a_request_is_answered() -> None:
-    status, headers, body = asked(
-        a_service().asgi(), scope("GET", "/orders/tea?limit=3", [(b"meshq-message-id", b"7f")])
-    )
-    assert status == 200
-    assert body == b'{"name":"tea","limit":3,"id":"7f","target":"/orders/tea?limit=3"}'
-    assert headers == {b"content-type": b"application/json", b"content-length": b"%d" % len(body)}
-
-
-def test_an_answer_without_a_body_has_no_length() -> None:
-    assert asked(a_service().asgi(), scope("DELETE", "/orders/tea")) == (204, {}, b"")
-
-
-def test_a_head_has_the_length_of_what_a_get_had() -> None:
-    _, get, _ = asked(a_service().asgi(), scope("GET", "/orders/tea"))
-    status, head, body = asked(a_service().asgi(), scope("HEAD", "/orders/tea"))
-    assert (status, body) == (200, b"")
-    assert head == get
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="orders")
+        shop = mesh.client("shop")
+        reply = await shop.call("orders", "PUT /gr%C3%BCn/a%2Fb?x=%20", b"\xff", returns=Reply)
+        head = await shop.call("orders", "HEAD /", returns=Reply)
+    scope, message = seen[:2]
+    assert (scope["method"], scope["path"], scope["query_string"]) == ("PUT", "/grün/a/b", b"x=%20")
+    assert (scope["raw_path"], message["body"]) == (b"/gr%C3%BCn/a%2Fb", b"\xff")
+    assert dict(scope["headers"])[b"content-length"] == b"1"
+    assert b"host" in dict(scope["headers"])
+    assert reply.body == b"abcd"
+    assert reply.headers["set-cookie"].startswith("a=1")
+    assert (head.body, head.headers["content-length"]) == (None, "4")
 
 
 @pytest.mark.parametrize(
-    ("path", "root", "raw", "target"),
-    [
-        ("/mesh/orders/tea", "/mesh", b"/mesh/orders/tea", "/orders/tea"),
-        ("/a/b/orders/tea", "/a/b/", b"/%61/b/orders/tea", "/orders/tea"),
-        ("/mesh/orders/a/b", "/mesh", b"/mesh/orders/a%2Fb", "/orders/a%2Fb"),
-        ("/orders/ä b", "", None, "/orders/%C3%A4%20b"),
-        ("/orders/tea", "/mesh", b"/orders/tea", "/orders/tea"),
-        ("/meshes/orders", "/mesh", b"/meshes/orders", None),
-    ],
+    "messages",
+    [[], [START], [START, {"type": "http.response.body", "more_body": True}], [{"type": "http.response.body"}]],
+    ids=["nothing", "no body", "unfinished body", "no start"],
 )
-def test_what_stands_before_the_mount_is_not_the_handlers(
-    path: str, root: str, raw: bytes | None, target: str | None
-) -> None:
-    status, _, body = asked(a_service().asgi(), scope("GET", path, root_path=root, raw_path=raw))
-    assert status == (200 if target else 404)
-    assert target is None or f'"target":"{target}"'.encode() in body
+@run
+async def test_incomplete_response_is_a_failure(messages: list[Any], caplog: pytest.LogCaptureFixture) -> None:
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        for message in messages if scope["type"] == "http" else ():
+            await send(message)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="orders")
+        with pytest.raises(AppError, match=r"handler-failed \(500\)"):
+            await mesh.client("shop").call("orders", "POST /")
+    assert "the handler of POST / failed" in caplog.messages
 
 
-def test_it_is_mounted_in_fastapi() -> None:
+@run
+async def test_oversized_response_is_aborted() -> None:
+    completed: list[bool] = []
+
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        assert scope["type"] == "http"
+        await send(START)
+        for _ in range(20):
+            await send({"type": "http.response.body", "body": bytes(2**20), "more_body": True})
+        completed.append(True)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="orders")
+        with pytest.raises(MeshError, match="bad-gateway"):
+            await mesh.client("shop").call("orders", "POST /")
+    assert not completed
+
+
+@run
+async def test_plain_fastapi_app_can_use_the_context() -> None:
     app = FastAPI()
-    app.mount("/mesh", a_service().asgi())
-    status, _, body = asked(app, scope("GET", "/mesh/orders/tea", raw_path=b"/mesh/orders/tea", root_path=""))
-    assert (status, b'"target":"/orders/tea"' in body) == (200, True)
-    assert asked(app, scope("GET", "/orders/tea", root_path=""))[0] == 404
+
+    @app.post("/create")
+    async def create(ctx: Context) -> None:
+        ctx.reject(f"{ctx.caller} may not order")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="orders")
+        with pytest.raises(AppError, match=r"rejected \(422\): shop may not order"):
+            await mesh.client("shop").call("orders", "POST /create")
 
 
-@pytest.mark.parametrize(
-    ("headers", "chunks", "said"),
-    [
-        ([(b"content-length", b"5")], [b"he", b"", b"llo"], b"5 False"),
-        ([(b"content-length", b"0")], [b""], b"0 False"),
-        ([(b"transfer-encoding", b"chunked")], [b"x" * MAX_BODY], b"%d False" % MAX_BODY),
-        ([], [b""], b"0 True"),
-        ([], [b"over HTTP/2"], b"11 False"),
-    ],
-)
-def test_a_body_comes_in_pieces(headers: Headers, chunks: list[bytes], said: bytes) -> None:
-    messages = [{"type": "http.request", "body": chunk, "more_body": True} for chunk in chunks]
-    status, fields, body = asked(
-        a_service().asgi(), scope("POST", "/length", headers), *messages, {"type": "http.request"}
-    )
-    assert (status, body, fields[b"x-seen"]) == (201, said, b"yes")
+@pytest.mark.parametrize(("app", "expected"), [(FastAPI(), "disconnected"), (Service("orders"), "cancelled")])
+@run
+async def test_broken_link_cancels_only_the_handlers_of_a_service(app: FastAPI, expected: str) -> None:
+    outcomes: list[str] = []
 
-
-def test_a_body_that_is_too_large_is_not_read_to_its_end() -> None:
-    half = {"type": "http.request", "body": bytes(MAX_BODY // 2 + 1), "more_body": True}
-    status, headers, body = asked(a_service().asgi(), scope("POST", "/length"), half, half)
-    assert (status, headers[b"content-type"]) == (413, b"application/problem+json")
-    assert b'"code": "too-large"' in body
-
-
-def test_a_caller_that_hangs_up_in_its_body_asked_nothing() -> None:
-    async def hang_up() -> list[Message]:
-        caller = Caller({"type": "http.request", "body": b"he", "more_body": True}, GONE)
-        await a_service().asgi()(scope("POST", "/length"), caller.receive, caller.send)
-        return caller.sent
-
-    assert asyncio.run(hang_up()) == []
-
-
-def test_a_handler_whose_caller_hung_up_is_cancelled_and_has_let_go() -> None:
-    service, ends = Service("orders"), []
-
-    async def hang_up() -> list[Message]:
-        begun = asyncio.Event()
-
-        @service.get("/slow")
-        async def slow() -> None:
-            begun.set()
-            try:
-                await asyncio.Event().wait()
-            except asyncio.CancelledError:
-                ends.append("cancelled")
-                raise
-
-        caller = Caller({"type": "http.request"})
-        async with asyncio.timeout(DEADLINE_SECONDS), asyncio.TaskGroup() as group:
-            asking = group.create_task(service.asgi()(scope("GET", "/slow"), caller.receive, caller.send))
-            await begun.wait()
-            caller.gone.set()
-            await asking
-        return caller.sent
-
-    assert asyncio.run(hang_up()) == []
-    assert ends == ["cancelled"]
-
-
-# --- lifespan ---------------------------------------------------------------------------------------------------------------
-
-
-def lived(service: Service) -> list[Message]:
-    async def live() -> list[Message]:
-        caller = Caller({"type": "lifespan.startup"}, {"type": "lifespan.shutdown"})
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            await service.asgi()({"type": "lifespan"}, caller.receive, caller.send)
-        return caller.sent
-
-    return asyncio.run(live())
-
-
-def test_the_lifespan_is_the_services() -> None:
-    steps: list[str] = []
-
-    @asynccontextmanager
-    async def lifespan() -> AsyncIterator[None]:
-        steps.append("begins")
-        yield
-        steps.append("ends")
-
-    assert [each["type"] for each in lived(a_service(lifespan=lifespan))] == [
-        "lifespan.startup.complete",
-        "lifespan.shutdown.complete",
-    ]
-    assert steps == ["begins", "ends"]
-
-
-def test_a_subscription_that_cannot_be_made_fails_the_start_and_the_lifespan_ends() -> None:
-    steps: list[str] = []
-
-    @asynccontextmanager
-    async def lifespan() -> AsyncIterator[None]:
+    @app.post("/wait")
+    async def wait(request: Request) -> None:
         try:
-            yield
-        finally:
-            steps.append("ends")
+            await asyncio.sleep(5)
+            outcomes.append("disconnected" if await request.is_disconnected() else "connected")
+        except asyncio.CancelledError:
+            outcomes.append("cancelled")
+            raise
 
-    service = a_service(lifespan=lifespan)
-
-    @service.on("payments.settled@1")
-    async def settled(event: dict[str, str]) -> None:
-        """Never given one."""
-
-    (failed,) = lived(service)
-    assert failed["type"] == "lifespan.startup.failed"
-    assert "no sidecar answers at http://127.0.0.1:1" in failed["message"]
-    assert steps == ["ends"]
-
-
-def test_an_end_that_fails_is_said() -> None:
-    @asynccontextmanager
-    async def lifespan() -> AsyncIterator[None]:
-        yield
-        raise OSError("the disk is full")
-
-    begun, failed = lived(a_service(lifespan=lifespan))
-    assert begun["type"] == "lifespan.startup.complete"
-    assert failed == {"type": "lifespan.shutdown.failed", "message": "the disk is full"}
-
-
-def test_what_is_not_http_is_refused_as_asgi_wants_it() -> None:
-    with pytest.raises(ValueError, match="not websocket"):
-        asked(a_service().asgi(), {"type": "websocket"})
+    async with TestMesh() as mesh:
+        await mesh.serve(app, name="orders", settings={"MESHQ_RETRY": "1"})
+        await mesh.client("shop").send("orders", "POST /wait")
+        await mesh.settle()
+        await mesh.away("orders")
+        await mesh.advance(5)
+    assert outcomes == [expected]

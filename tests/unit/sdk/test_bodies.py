@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import date, datetime
 from enum import Enum
 from math import isnan
-from typing import Annotated, Any
+from typing import Any
 from uuid import UUID
 
 import msgpack
@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field
 
-from meshq.sdk.bodies import BYTES, JSON, MSGPACK, TEXT, Encoded, Invalid, convert, decode, encode, is_msgpack
+from meshq.sdk.bodies import BYTES, JSON, MSGPACK, TEXT, Encoded, Invalid, decode, encode, is_msgpack
 
 TYPES = [JSON, MSGPACK]
 
@@ -202,18 +202,6 @@ def test_what_is_wrong_with_it(body: bytes | None, content_type: str, wanted: An
     problem = caught.value
     assert (problem.code, problem.status) == ("invalid", status)
     assert problem.detail.startswith(detail)
-
-
-def test_parameters() -> None:
-    assert convert(["7"], int, "id") == 7
-    assert convert(["7"], str, "id") == "7"
-    assert convert(["true"], bool, "flag") is True
-    assert convert(["red"], Colour, "colour") is Colour.RED
-    with pytest.raises(Invalid) as caught:
-        convert(["-1"], Annotated[int, Field(gt=0)], "id")
-    assert caught.value.fields["errors"] == [
-        {"loc": ["id"], "msg": "Input should be greater than 0", "type": "greater_than"}
-    ]
 
 
 def test_msgpack_by_its_names() -> None:

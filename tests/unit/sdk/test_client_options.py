@@ -5,22 +5,20 @@ from typing import Any
 
 import msgpack
 import pytest
+from opentelemetry import trace
 
-from meshq import AppError, Reply, Retry, Service
+from meshq import AppError, MeshError, Reply, Retry
+from meshq.sdk.outgoing import SidecarRequests
 from tests.support.harness import Harness
-
-transports = pytest.mark.parametrize("link", [True, False], ids=["link", "http"])
-
 
 # --- headers ----------------------------------------------------------------------------------------------------------
 
 
-@transports
 @pytest.mark.parametrize("method", ["call", "send", "publish"])
-async def test_headers_replace_defaults_and_options_replace_headers(harness: Harness, method: str, link: bool) -> None:
+async def test_headers_replace_defaults_and_options_replace_headers(harness: Harness, method: str) -> None:
     orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
     orders.app.respond_with(200)
-    send = getattr(orders.sdk(link=link), method)
+    send = getattr(orders.sdk(), method)
     target = ["paid"] if method == "publish" else ["orders", "POST /"]
     options = {"headers": {"CONTENT-type": "application/xml", "idempotency-KEY": "header"}, "retry": Retry()}
 
@@ -37,11 +35,10 @@ async def test_headers_replace_defaults_and_options_replace_headers(harness: Har
     ] == [(["application/xml"], ["header"]), (["text/csv"], ["option"]), (["application/xml"], [])]
 
 
-@transports
-async def test_headers_of_a_received_request_can_be_forwarded(harness: Harness, link: bool) -> None:
+async def test_headers_of_a_received_request_can_be_forwarded(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_ORIGINS="local")
     orders.app.respond_with(201, headers={"Location": "https://shop.example/orders/7"})
-    mesh = orders.sdk(link=link)
+    mesh = orders.sdk()
     headers = {
         "host": "shop.example",
         "origin": "https://shop.example",
@@ -72,23 +69,14 @@ async def test_headers_of_a_received_request_can_be_forwarded(harness: Harness, 
         ({"a": 1}, "application/msgpack", msgpack.packb({"a": 1})),
     ],
 )
-async def test_content_type_header_applies_to_requests_and_replies(
+async def test_content_type_header_applies_to_the_request(
     harness: Harness, value: Any, content_type: str, body: bytes
 ) -> None:
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
     orders.app.respond_with(200)
-    service = Service("checkout", mesh=checkout.sdk())
-
-    @service.get("/")
-    async def handle() -> Reply:
-        await checkout.sdk().call("orders", "POST /", value, headers={"content-type": content_type})
-        return Reply(value, headers={"content-type": content_type})
-
-    await checkout.serve(service)
-    response = await orders.call("checkout")
-
-    for message in (orders.app.requests[0], response):
-        assert (message.headers.get_list("Content-Type"), message.body) == ([content_type], body)
+    await checkout.sdk().call("orders", "POST /", value, headers={"content-type": content_type})
+    (request,) = orders.app.requests
+    assert (request.headers.get_list("Content-Type"), request.body) == ([content_type], body)
 
 
 # --- timeouts and retries ---------------------------------------------------------------------------------------------
@@ -146,10 +134,9 @@ async def test_retry_after_is_honoured_unless_it_exceeds_within(harness: Harness
         assert len(orders.app.requests) == attempts
 
 
-@transports
-async def test_within_limits_send_and_publish(harness: Harness, link: bool) -> None:
+async def test_within_limits_send_and_publish(harness: Harness) -> None:
     orders = await harness.start("orders")
-    mesh, retry, began = orders.sdk(link=link), Retry(within=1), harness.now
+    mesh, retry, began = orders.sdk(), Retry(within=1), harness.now
 
     with harness.faults.hold_confirms(orders):
         errors = await asyncio.gather(
@@ -163,3 +150,18 @@ async def test_within_limits_send_and_publish(harness: Harness, link: bool) -> N
 def test_within_must_be_positive() -> None:
     with pytest.raises(ValueError, match="within"):
         Retry(within=0)
+
+
+def test_call_is_a_child_of_the_current_span() -> None:
+    span = trace.SpanContext(trace_id=7, span_id=8, is_remote=False, trace_flags=trace.TraceFlags(1))
+    with trace.use_span(trace.NonRecordingSpan(span)):
+        headers = SidecarRequests("").to_sidecar("GET", b"/", [], None).headers
+    assert dict(headers)[b"traceparent"] == b"00-%032x-%016x-01" % (7, 8)
+    assert SidecarRequests("").to_sidecar("GET", b"/", [], None).headers == []
+
+
+async def test_wrong_token_fails_immediately_with_a_hint(harness: Harness) -> None:
+    pod, began = await harness.start("orders", MESHQ_API_TOKEN="s3cret"), harness.now
+    with pytest.raises(MeshError, match=r"denied \(403\).*set MESHQ_TOKEN"):
+        await pod.sdk(token="guess").services()
+    assert harness.now - began < 1

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 import meshq
-import meshq.sdk
+import meshq.sdk.context
 
 MODULES = sorted(found.name for found in pkgutil.walk_packages(meshq.sdk.__path__, "meshq.sdk."))
-CLASSES = sorted(name for name in meshq.__all__ if inspect.isclass(getattr(meshq, name)))
+EXPORTS = {name: getattr(meshq, name) for name in meshq.__all__} | {"Context": meshq.sdk.context.Context}
+CLASSES = sorted(name for name, value in EXPORTS.items() if inspect.isclass(value))
 CALLS = ("call", "send", "publish", "publish_many", "watch")
 """What has an example in `Mesh`."""
 
@@ -24,14 +25,14 @@ def test_what_the_docstrings_show_is_so(name: str) -> None:
 
 
 def public(name: str) -> Iterator[tuple[str, object]]:
-    for member, value in vars(getattr(meshq, name)).items():
+    for member, value in vars(EXPORTS[name]).items():
         if not member.startswith("_") and (inspect.isfunction(value) or isinstance(value, property | classmethod)):
             yield member, value
 
 
 @pytest.mark.parametrize("name", CLASSES)
 def test_every_public_name_says_what_it_is(name: str) -> None:
-    found = getattr(meshq, name)
+    found = EXPORTS[name]
     assert inspect.getdoc(found), name
     without = [member for member, value in public(name) if not inspect.getdoc(value)]
     assert without == []

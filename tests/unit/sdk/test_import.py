@@ -13,7 +13,7 @@ from tests.support import ROOT
 
 HEAVY = (
     *("pika", "redis", "httptools", "uvloop", "prometheus_client", "ruamel", "dns", "sqlite3"),
-    *("pydantic", "pydantic_core", "h11", "typer", "rich"),
+    *("pydantic", "pydantic_core", "anyio", "typer", "rich"),
     *("fastapi", "starlette", "flask", "django", "uvicorn", "aiohttp", "requests"),
     *("meshq.adapters", "meshq.settings", "meshq_sidecar", "meshq.cli", "meshq.testing"),
     *("hashlib", "hmac", "secrets", "meshq.core.policy"),
@@ -22,13 +22,13 @@ RATIO = 4.0
 """The SDK's import beside that of asyncio and json, which every app of it has: about twice as long when this was written."""
 ROUNDS = 5
 
-_MODULES = "import json, sys; from meshq import Mesh, Service; print(json.dumps(sorted(sys.modules)))"
+_MODULES = "import json, sys; from meshq import Mesh, SyncMesh, Problem; print(json.dumps(sorted(sys.modules)))"
 _TIMES = """
 import json, sys, time
 a = time.perf_counter()
 import asyncio, json
 b = time.perf_counter()
-from meshq import Mesh, Service, Context, Problem
+from meshq import Mesh, SyncMesh, Problem
 c = time.perf_counter()
 print(json.dumps([b - a, c - b]))
 """

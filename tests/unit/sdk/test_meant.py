@@ -9,8 +9,9 @@ from functools import partial
 from typing import Any
 
 import pytest
+from fastapi import Response
 
-from meshq import AppError, CallNext, Context, Problem, Reply, Service, SyncContext, SyncMesh
+from meshq import AppError, Context, Problem, Service, SyncContext, SyncMesh
 from meshq.testing import TestMesh, run
 
 ORDER = {"cents": 500}
@@ -62,31 +63,6 @@ async def test_a_message_that_comes_again_charges_once_whatever_its_deadline() -
         await mesh.client("shop").send("orders", "POST /create", ORDER, deadline=mesh.now + 600)
         await mesh.advance(10)
     assert billing.asked == {"charge": 1, "ask": 2}
-
-
-@run
-async def test_a_middleware_that_calls_the_handler_again_charges_once() -> None:
-    billing, orders, tries = Billing(), Service("orders"), list[int]()
-
-    @orders.middleware
-    async def stubborn(ctx: Context, call_next: CallNext) -> Reply:
-        try:
-            return await call_next(ctx)
-        except LookupError:
-            return await call_next(ctx)
-
-    @orders.post("/create")
-    async def create(order: dict[str, int], ctx: Context) -> None:
-        tries.append(1)
-        await ctx.mesh.call("billing", "POST /charge", order)
-        if len(tries) == 1:
-            raise LookupError("the database is away")
-
-    async with TestMesh() as mesh:
-        await mesh.serve(billing.service)
-        await mesh.serve(orders)
-        await mesh.client("shop").call("orders", "POST /create", ORDER, idempotency_key="order-1")
-    assert (len(tries), billing.asked["charge"]) == (2, 1)
 
 
 @run
@@ -199,16 +175,15 @@ async def test_events_are_handled_or_fail() -> None:
         seen.append("started")
         tasks.append(asyncio.get_running_loop().create_task(ctx.mesh.publish("a.nested", event)))
 
-    orders.on("a.uncalled")(lambda event: nested)
-    orders.on("a.refused")(lambda event: Reply(status=503))
+    orders.on("a.refused")(lambda event: Response(status_code=503))
     tasks: list[Any] = []
     async with TestMesh() as mesh:
         await mesh.serve(orders, settings={"MESHQ_RETRY": "1"})
-        for event in ("decorated", "plain", "forgotten", "started", "uncalled", "refused"):
+        for event in ("decorated", "plain", "forgotten", "started", "refused"):
             await mesh.client("shop").publish(f"a.{event}", ORDER)
         await mesh.settle()
         assert Counter(seen) == {"decorated": 1, "started": 1, "nested": 3}
-        assert Counter(each.status for each in mesh.dead("orders")) == {500: 2, 503: 1}
+        assert Counter(each.status for each in mesh.dead("orders")) == {500: 1, 503: 1}
 
 
 @run

@@ -48,7 +48,7 @@ from meshq import Service
 warnings.simplefilter("ignore", DeprecationWarning)
 
 @asynccontextmanager
-async def lifespan():
+async def lifespan(app):
     child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
     child.start()
     child.terminate()  # it took too long

@@ -10,10 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq import Context, Mesh, Problem, Retry, ServiceView, VersionView
+from meshq import Mesh, Problem, Retry, ServiceView, VersionView
 from meshq.core.errors import TABLE, Code
 from meshq.core.errors import Problem as MeshProblem
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.sdk.context import Context
 from meshq.sdk.current import within
 from meshq.sdk.events import Batch, batches, fates
 from meshq.sdk.outgoing import checked, compose, duration, field, segment

@@ -17,7 +17,6 @@ import pytest
 from meshq import Mesh, Service, SyncContext
 from meshq.testing import StandsStill, TestMesh, run
 from meshq.testing.loop_time import UPKEEP
-from meshq.testing.mesh import SERVES
 
 
 def waiting_service() -> Service:
@@ -129,10 +128,9 @@ async def test_time_passes_for_a_thread_that_waits_for_the_mesh() -> None:
         assert await bought == "too late"
 
 
-@pytest.mark.parametrize("link", [None, False], ids=["over the link", "over HTTP"])
 @run
-async def test_a_plain_handler_may_call_on_an_event_loop_of_its_own(link: bool | None) -> None:
-    shop, own = Service("shop"), Mesh("http://127.0.0.1:9", link=link)
+async def test_a_plain_handler_may_call_on_an_event_loop_of_its_own() -> None:
+    shop, own = Service("shop"), Mesh("http://127.0.0.1:9")
 
     async def wait(seconds: int) -> str:
         return str(await own.call("orders", f"POST /wait?seconds={seconds}", timeout=5))
@@ -209,7 +207,7 @@ def test_upkeep_is_what_sidecars_call_it() -> None:
 
     test()
     assert found >= UPKEEP
-    assert SERVES.format("orders") in found
+    assert "serve orders" in found
 
 
 # --- what is left -------------------------------------------------------------------------------------------------------------
@@ -227,7 +225,7 @@ def _raise() -> None:
 def test_nothing_is_left(ending: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    threads = threading.active_count()
+    threads = set(threading.enumerate())
     orders = waiting_service()
     own = orders.mesh.url
 
@@ -235,7 +233,7 @@ def test_nothing_is_left(ending: Callable[[], None], tmp_path: Path, monkeypatch
         async with TestMesh() as mesh:
             await mesh.serve(orders)
             web = mesh.client("web")
-            assert await web.call("orders", "POST /in-a-thread", "x") == "x"
+            assert await web.call("orders", "POST /in-a-thread?body=x") == "x"
             calls = [asyncio.create_task(web.call("orders", f"POST /wait?seconds={n}")) for n in (1, 600)]
             await web.send("orders", "POST /wait?seconds=1", delay=3600)
             mesh.fail("orders")
@@ -258,13 +256,14 @@ def test_nothing_is_left(ending: Callable[[], None], tmp_path: Path, monkeypatch
         assert {"time", "call_at", "run_in_executor", "create_connection"}.isdisjoint(vars(loop))
         assert before <= loop.time() <= time.monotonic()
         assert len(loop._selector.get_map()) == 1, "only the loop's own pipe"
-        assert threading.active_count() == threads
 
     run(test)()
+    for thread in set(threading.enumerate()) - threads:  # FastAPI's threads stop with the event loop
+        thread.join(60)
+        assert not thread.is_alive()
     assert list(tmp_path.iterdir()) == []
     gc.collect()
     assert orders.mesh.url == own
-    assert "respond" not in vars(orders)
 
 
 def test_it_opens_no_port() -> None:

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from meshq import Context, Mesh, Problem, Reply, Service
+from meshq import Context, Mesh, Problem, Service
 from meshq.settings import BadSettings
 from meshq.testing import TestMesh, run
 
@@ -52,8 +52,8 @@ class Shop:
         self.handled.append((order.item, ctx.attempt))
         return Receipt(order.item, 1)
 
-    async def find(self, id: int) -> Reply:
-        return Reply({"id": id}, status=203)
+    async def find(self, id: int) -> dict[str, int]:
+        return {"id": id}
 
     async def slow(self, order: Order, ctx: Context) -> None:
         self.left.append(ctx.time_left)
@@ -314,7 +314,7 @@ async def test_it_closes_whatever_is_away() -> None:
 @run
 async def test_a_service_that_cannot_start_says_why() -> None:
     @asynccontextmanager
-    async def lifespan() -> AsyncIterator[None]:
+    async def lifespan(app: Service) -> AsyncIterator[None]:
         raise ConnectionError("no database")
         yield
 

@@ -26,26 +26,19 @@ def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
 
 
 @pytest.mark.parametrize(
-    ("cause", "method", "link"),
-    [
-        (None, "call", True),
-        ("quota", "call", True),
-        ("quota", "call", False),
-        ("quota", "send", True),
-        ("refreshed token", "call", True),
-    ],
+    ("cause", "method"), [(None, "call"), ("quota", "call"), ("quota", "send"), ("refreshed token", "call")]
 )
 async def test_job_with_a_nested_call_succeeds_after_a_retry_and_a_replay(
-    harness: Harness, cause: str | None, method: str, link: bool
+    harness: Harness, cause: str | None, method: str
 ) -> None:
     if cause == "quota":
         # The response never fits. The result of one `send` does, but only if the earlier results have expired.
         harness.store = EmbeddedStore(harness.clock, keeping=Keeping(room=120_000, result=0.5))
     orders, jobs = await harness.start("orders"), await harness.start_client("jobs", MESHQ_RETRY="2:1s")
     orders.app.respond_with(200, bytes(70_000))
-    service, mesh, sizes = Service("jobs", mesh=jobs.sdk()), jobs.sdk(link=link), list[int]()
+    service, mesh, sizes = Service("jobs", mesh=jobs.sdk()), jobs.sdk(), list[int]()
 
-    @service.post("/run")
+    @service.post("/run", status_code=204)
     async def run(ctx: Context) -> None:
         headers = bearer(str(len(sizes)) if cause == "refreshed token" else "valid")
         response: Any = await getattr(mesh, method)("orders", "POST /text", headers=headers, returns=bytes)

@@ -1,0 +1,155 @@
+"""The server side of ASGI 3 (https://asgi.readthedocs.io/en/latest/specs/) for requests that arrive over the link."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+from urllib.parse import unquote
+
+from starlette.types import ASGIApp, Message, Scope
+
+from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, header
+from meshq.link.connection import LinkExchange
+from meshq.sdk.bodies import MAX_BODY
+from meshq.sdk.problem import handler_failed
+
+logger = logging.getLogger(__name__)
+
+LINK = "meshq.link"
+"""The key that marks an ASGI scope as coming from the link, and therefore from the sidecar."""
+_FRAMING = frozenset({b"content-length", b"transfer-encoding"})
+
+
+def is_wsgi(app: Callable[..., Any]) -> bool:
+    """Return whether `app` takes WSGI's two arguments instead of ASGI's three."""
+    return len(inspect.signature(app).parameters) == 2
+
+
+@asynccontextmanager
+async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
+    """Run the application's startup and shutdown, if it supports the lifespan protocol, and yield its state.
+
+    Raises:
+        Exception: Whatever the application's startup or shutdown raised.
+    """
+    inbox, outbox = asyncio.Queue[Message](), asyncio.Queue[Message]()
+    scope: Scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}, "state": {}, LINK: True}
+
+    async def live() -> None:
+        try:
+            await app(scope, inbox.get, outbox.put)
+        except Exception as error:  # noqa: BLE001 - it is raised below, unless the protocol is unsupported
+            errors.append(error)
+        finally:
+            outbox.put_nowait({"type": "returned"})
+
+    async def announce(phase: str) -> bool:
+        """Return whether the application completed the phase."""
+        inbox.put_nowait({"type": f"lifespan.{phase}"})
+        reply = await outbox.get()
+        if reply["type"] == f"lifespan.{phase}.failed":
+            raise errors[0] if errors else RuntimeError(f"the application's {phase} failed: {reply.get('message', '')}")
+        return bool(reply["type"] == f"lifespan.{phase}.complete")
+
+    errors: list[Exception] = []
+    task = asyncio.get_running_loop().create_task(live(), name="lifespan")
+    try:
+        if not (supported := await announce("startup")) and errors:
+            logger.info("assuming that the application has no lifespan, because it raised %r", errors[0])
+        try:
+            yield scope["state"]
+        finally:
+            if supported:
+                await announce("shutdown")
+    finally:
+        task.cancel()
+        await asyncio.wait((task,))
+
+
+def http_scope(request: HttpRequest, state: dict[str, Any]) -> Scope:
+    """Return the scope of a request. Frameworks need `Host` and `Content-Length`, which the link may omit."""
+    headers = [(lowered, value) for name, value in request.headers if (lowered := name.lower()) not in _FRAMING]
+    if header(headers, b"host") is None:
+        headers.append((b"host", b"localhost"))
+    if request.body is not None:
+        headers.append((b"content-length", b"%d" % len(request.body)))
+    path, _, query = request.target.partition(b"?")
+    return {
+        "type": "http",
+        "asgi": {"version": "3.0", "spec_version": "2.3"},
+        "http_version": "1.1",
+        "scheme": "http",
+        "method": request.method.decode("latin-1"),
+        "root_path": "",
+        "path": unquote(path.decode("latin-1")),
+        "raw_path": path,
+        "query_string": query,
+        "headers": headers,
+        "client": ("127.0.0.1", 0),
+        "server": ("127.0.0.1", 80),
+        "state": state.copy(),
+        LINK: True,
+    }
+
+
+class HttpCall:
+    """One request on the link as an ASGI call. The response is buffered, because the link carries it in one frame.
+
+    Args:
+        exchange: The request, and the way to respond.
+        extra_headers: Added to the application's response.
+    """
+
+    def __init__(self, exchange: LinkExchange, extra_headers: Headers) -> None:
+        self.finished = asyncio.Event()
+        """Set when the response has been sent, or the caller has disconnected."""
+        self._exchange = exchange
+        self._unread: bytes | None = exchange.request.body or b""
+        self._status = 0
+        self._headers = extra_headers
+        self._body = bytearray()
+
+    async def run(self, app: ASGIApp, scope: Scope) -> None:
+        """Call the application. If it fails, log the exception and respond with 500. Raises only when cancelled."""
+        try:
+            await app(scope, self._receive, self._send)
+            if not self.finished.is_set():
+                raise RuntimeError("the application returned without completing its response")
+        except BaseException as error:
+            task = asyncio.current_task()
+            # A CancelledError from something that the handler awaited is a failure like any other.
+            if (task is not None and task.cancelling()) or isinstance(error, KeyboardInterrupt | GeneratorExit):
+                self._exchange.fail(Failed(Failure.BROKEN, "the handler was cancelled"))
+                raise
+            request = self._exchange.request
+            logger.exception("the handler of %s failed", (request.method + b" " + request.target).decode("latin-1"))
+            self._exchange.respond(handler_failed(error).as_response())
+
+    async def _receive(self) -> Message:
+        body, self._unread = self._unread, None
+        if body is not None and not self.finished.is_set():
+            return {"type": "http.request", "body": body, "more_body": False}
+        await self.finished.wait()
+        return {"type": "http.disconnect"}
+
+    async def _send(self, message: Message) -> None:
+        if self.finished.is_set():
+            return
+        is_head = self._exchange.request.method == b"HEAD"
+        if message["type"] == "http.response.start" and not self._status:
+            self._status = message["status"]
+            headers = message.get("headers", ())
+            self._headers += [(name, value) for name, value in headers if is_head or name.lower() not in _FRAMING]
+            return
+        if message["type"] != "http.response.body" or not self._status:
+            raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
+        self._body += b"" if is_head else message.get("body", b"")
+        if len(self._body) > MAX_BODY:
+            detail = f"the response exceeds {MAX_BODY} bytes"
+            self._exchange.fail(Failed(Failure.TOO_LARGE, detail, self._status))
+            raise OSError(detail)  # stops an endless response
+        if not message.get("more_body"):
+            self._exchange.respond(HttpResponse(self._status, self._headers, bytes(self._body)))
+            self.finished.set()

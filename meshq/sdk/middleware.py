@@ -1,0 +1,93 @@
+"""ASGI middleware that runs an application in the context of the message that it handles."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+
+from anyio.to_thread import current_default_thread_limiter
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from meshq.core.http import HttpRequest
+from meshq.sdk.context import Context
+from meshq.sdk.current import within
+from meshq.sdk.mesh import Mesh
+from meshq.sdk.problem import Problem
+
+CONTEXT = "meshq.context"
+"""The key of a request's `Context` in its ASGI scope."""
+MAX_THREADS = 2048
+"""Bounds the thread pool if synchronous handlers hang, because a thread cannot be cancelled."""
+
+
+async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Receive, send: Send) -> None:
+    """Call `app` with an HTTP request, so that the calls it makes inherit the trace, deadline and idempotency key.
+
+    The application cannot report success for work that it did not do:
+
+    - If it forgot to await a call, or caught the exception of `Context.retry` or `Context.reject`, sending the response
+      raises. Dependencies with `yield` see that exception, and can roll back.
+    - A durable message succeeds only when `app` returns. FastAPI runs dependency cleanup and background tasks after it
+      sends the response, and a failure there must cause a retry.
+    """
+    if CONTEXT in scope:  # a Service mounted in another application on the link
+        return await app(scope, receive, send)
+    context = scope[CONTEXT] = Context(request_head(scope), mesh)
+    from_mesh, durable = (name in context.headers for name in ("meshq-message-id", "meshq-durable"))
+    held: list[Message] = []
+    status = 0
+
+    async def flush() -> None:
+        while held:
+            await send(held.pop(0))
+
+    async def checked_send(message: Message) -> None:
+        nonlocal status
+        if message["type"] == "http.response.start":
+            if context.ended is not None and message["status"] != context.ended.status:
+                raise context.ended
+            if message["status"] < 400 and "nested" in vars(context):
+                await context.nested.settle()
+            status = message["status"]
+        held.append(message)
+        if not durable or status >= 400 or message.get("more_body"):
+            await flush()
+        if not durable and message["type"] == "http.response.body" and not message.get("more_body"):
+            context.over = True  # background tasks must not inherit the caller's deadline
+
+    try:
+        with within(context), _extra_thread() if from_mesh else nullcontext():
+            await app(scope, receive, checked_send)
+    except Exception:
+        if context.ended is None or status:
+            raise
+        await problem_response(context.ended)(scope, receive, send)
+    else:
+        await flush()
+
+
+def request_head(scope: Scope) -> HttpRequest:
+    """Return the request of an ASGI scope, without its body."""
+    path, query = scope.get("raw_path") or scope["path"].encode(), scope["query_string"]
+    return HttpRequest(scope["method"].encode(), path + b"?" + query if query else path, scope["headers"], None)
+
+
+def problem_response(problem: Problem) -> Response:
+    """Return the `application/problem+json` response for `problem`."""
+    response = problem.as_response()
+    return Response(response.body, response.status, {name.decode(): value.decode() for name, value in response.headers})
+
+
+@contextmanager
+def _extra_thread() -> Iterator[None]:
+    """Enlarge the pool for synchronous handlers (40 threads by default) by one.
+
+    The sidecar already limits concurrency. With a second limit, messages would wait here although another instance could
+    handle them.
+    """
+    limiter = current_default_thread_limiter()
+    extra = int(limiter.total_tokens < MAX_THREADS)
+    limiter.total_tokens += extra
+    try:
+        yield
+    finally:
+        limiter.total_tokens = max(1, limiter.total_tokens - extra)

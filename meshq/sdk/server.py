@@ -1,0 +1,314 @@
+"""Serves an ASGI application over the link to the sidecar, and shuts down without losing messages.
+
+The server has a link of its own. Handlers make their calls over the connections of a `Mesh`. No messages arrive on those,
+so the application may use, fork and close them freely.
+
+At shutdown the server sends GOODBYE, so the sidecar sends nothing more; messages in transit are requeued without using up
+an attempt. Running handlers finish, and may still make calls. Then the link closes.
+"""
+
+import asyncio
+import inspect
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Protocol, runtime_checkable
+from weakref import WeakSet
+
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshq.link.connection import LinkExchange
+from meshq.link.frames import UNHANDLED
+from meshq.sdk.asgi import HttpCall, http_scope, is_wsgi, lifespan
+from meshq.sdk.mesh import Mesh
+from meshq.sdk.middleware import call_in_context
+from meshq.sdk.problem import CallError
+from meshq.sdk.subscriptions import Subscription, subscribe
+from meshq.sdk.transport.link import LinkWay
+from meshq.sdk.transport.loop_thread import end_tasks
+from meshq.sdk.transport.ways import SidecarAddress, SidecarConnection
+
+logger = logging.getLogger(__name__)
+
+DRAIN_TIMEOUT = 25.0
+"""Seconds for running handlers at shutdown: the default of MESHQ_DRAIN_TIMEOUT, below a pod's grace period."""
+THREAD_TIMEOUT = 3.0
+"""Seconds to wait for a handler's thread after everything else has stopped."""
+_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+
+@runtime_checkable
+class MeshApplication(Protocol):
+    """What a `Service` adds to an ASGI application."""
+
+    name: str
+    version: str
+    has_version: bool
+    mesh: Mesh
+
+    @property
+    def subscriptions(self) -> Mapping[str, Subscription]: ...
+    def has_route(self, scope: Scope) -> bool: ...
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None: ...
+
+
+class _ServingMesh(Mesh):
+    """A second connection to the sidecar of `mesh`. `new_link` creates the link on which messages arrive."""
+
+    def __init__(self, mesh: Mesh, new_link: Callable[[SidecarAddress], LinkWay]) -> None:
+        super().__init__(mesh.reach.url, token=mesh.reach.token, health_timeout=mesh.reach.health_timeout)
+        self._new_link = new_link
+
+    def _new_way(self) -> SidecarConnection:
+        return self._new_link(self.reach)
+
+
+class LinkServer:
+    """Serves one application, from the startup of its lifespan to the shutdown.
+
+    Args:
+        app: A `Service` or any other ASGI application.
+        mesh: Locates the sidecar, and is `Context.mesh`. Default: that of the `Service`, or a new one.
+        has_port: Whether another application listens at the port, for requests that match no route of the `Service`.
+    """
+
+    def __init__(self, app: ASGIApp, mesh: Mesh | None = None, *, has_port: bool = False) -> None:
+        self._app = app
+        self._service = service = app if isinstance(app, MeshApplication) else None
+        self._mesh = mesh or (service.mesh if service else Mesh())
+        self._has_port = has_port
+        self.name = service.name if service else "the application"
+        self.ready = asyncio.Event()
+        """Set once the link is open and the subscriptions exist."""
+        self.abandoned = False
+        """Whether a handler was still running when the drain timed out."""
+        self._state: dict[str, Any] = {}
+        self._running: set[asyncio.Task[None]] = set()
+        self._lost = asyncio.Event()
+        self._context = copy_context()
+        new_link = partial(LinkWay, handle=self._accept, on_end=self._lost.set, port=has_port)
+        self._sidecar = _ServingMesh(self._mesh, new_link)
+
+    async def serve(self) -> None:
+        """Serve until cancelled, then wait up to DRAIN_TIMEOUT for running handlers.
+
+        Raises:
+            CallError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or it rejects the link or a subscription.
+        """
+        # The lifespan may make calls until its very end, so the mesh is closed last.
+        async with self._mesh, lifespan(self._app) as self._state, self._sidecar:
+            try:
+                await self._stay_connected()
+            except asyncio.CancelledError:
+                await asyncio.shield(self._drain())
+
+    @asynccontextmanager
+    async def in_background(self) -> AsyncIterator[None]:
+        """Run `serve` for the duration of the block, which starts when the server is ready. Raises as `serve` does."""
+        task = asyncio.get_running_loop().create_task(self.serve(), name=f"serve {self.name}")
+        task.add_done_callback(self._log_failure)
+        ready = asyncio.get_running_loop().create_task(self.ready.wait())
+        try:
+            await asyncio.wait((task, ready), return_when=asyncio.FIRST_COMPLETED)
+            if task.done():
+                await task
+            yield
+        finally:
+            ready.cancel()
+            task.cancel()
+            await asyncio.gather(task, ready, return_exceptions=True)
+        if not task.cancelled():
+            task.result()
+
+    def _log_failure(self, task: "asyncio.Task[None]") -> None:
+        """Log the failure immediately, because the block of `in_background` may run for a long time."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("%s is no longer served: %s", self.name, error)
+
+    async def _stay_connected(self) -> None:
+        while True:
+            self._lost.clear()
+            try:
+                await self._sidecar.ready()
+                await subscribe(self._sidecar, self._service.subscriptions if self._service else {})
+            except CallError as error:
+                if not self.ready.is_set() or not error.retryable:
+                    raise
+                logger.warning("the sidecar is unavailable: %s", error.detail)
+                continue
+            if not self.ready.is_set():
+                logger.info("%s is served by %s", self.name, self._sidecar.url)
+                self.ready.set()
+                if self._service:
+                    await self._check_identity(self._service)
+            await self._lost.wait()
+            logger.info("lost the link to the sidecar; reconnecting")
+
+    async def _check_identity(self, service: MeshApplication) -> None:
+        """Warn if the sidecar has another name or version than the service."""
+        status: dict[str, Any] = {}
+        with suppress(CallError):
+            status = await self._sidecar.self()
+        for setting, key, own in (
+            ("MESHQ_SERVICE", "service", service.name),
+            ("MESHQ_SERVICE_VERSION", "version", service.version if service.has_version else None),
+        ):
+            if own is not None and status.get(key, own) != own:
+                logger.warning(
+                    "callers reach this app as %s %s, not as %s, because of its sidecar's %s",
+                    *(status["service"], status["version"], own, setting),
+                )
+
+    def _accept(self, exchange: LinkExchange) -> None:
+        scope = http_scope(exchange.request, self._state)
+        unhandled = self._has_port and self._service is not None and not self._service.has_route(scope)
+        call = HttpCall(exchange, [UNHANDLED] if unhandled else [])
+        # Not in the context of the task that opened the link, which may have been a handler.
+        task = asyncio.get_running_loop().create_task(call.run(self.handle, scope), context=self._context.copy())
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+
+        def on_disconnect() -> None:
+            call.finished.set()
+            if self.is_cancellable(scope):
+                task.cancel()
+
+        exchange.on_hangup(on_disconnect)
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass one request to the application."""
+        if self._service:
+            await self._service(scope, receive, send)
+        else:
+            await call_in_context(self._app, self._mesh, scope, receive, send)
+
+    def is_cancellable(self, scope: Scope) -> bool:
+        """Return whether to cancel the handler when its caller disconnects or the link breaks.
+
+        Other applications expect only `http.disconnect`, as under uvicorn. A synchronous handler would go on in its
+        thread, while cancellation closed the database session that it uses.
+        """
+        endpoint = scope.get("endpoint")
+        return self._service is not None and (endpoint is None or inspect.iscoroutinefunction(inspect.unwrap(endpoint)))
+
+    async def _drain(self) -> None:
+        if isinstance(link := self._sidecar.transport.way, LinkWay):
+            link.leave()
+        if self._running:
+            logger.info("waiting for %d handlers to finish", len(self._running))
+            await asyncio.wait(self._running, timeout=DRAIN_TIMEOUT)
+        self.abandoned = bool(self._running)
+        await end_tasks(*self._running)
+
+
+served_by_test: WeakSet[ASGIApp] = WeakSet()
+"""The services that a TestMesh serves."""
+
+
+@asynccontextmanager
+async def serving(service: MeshApplication) -> AsyncIterator[None]:
+    """Implement `Service.serving`."""
+    if service in served_by_test:  # `with TestClient(app)` enters the lifespan on another event loop
+        yield
+    else:
+        async with LinkServer(service, has_port=True).in_background():
+            yield
+
+
+def run(app: ASGIApp) -> None:
+    """Serve an ASGI application over the link to the sidecar, until SIGTERM or SIGINT.
+
+    The application needs no port and no ASGI server. On the signal it gets no more messages, and running handlers have
+    25 seconds to finish.
+
+    Args:
+        app: A `Service`, or any ASGI 3 application: FastAPI, Starlette, Litestar, Quart or Django's ASGI handler.
+
+    Raises:
+        TypeError: `app` is a WSGI application.
+        SystemExit: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or it rejects the link or a subscription.
+    """
+    if is_wsgi(app):
+        raise TypeError(f"{app!r} is a WSGI application: run it with its usual server, and set MESHQ_APP_PORT")
+    logging.basicConfig(format="%(levelname)s %(name)s: %(message)s", level=logging.INFO)
+    server = LinkServer(app)
+    # Python waits forever for a thread that hangs, both when it closes the loop and when it exits.
+    watchdog = threading.Timer(THREAD_TIMEOUT, _exit_without_threads)
+    watchdog.daemon = True
+    try:
+        with asyncio.Runner(loop_factory=_new_loop) as runner:
+            runner.run(_serve_until_signal(server))
+            if threading.current_thread() is threading.main_thread():
+                watchdog.start()
+    except CallError as error:
+        sys.exit(f"{server.name} is not served: {error.detail}")
+    if not server.abandoned:
+        watchdog.cancel()
+
+
+def _exit_without_threads() -> None:
+    logger.error("exiting without a handler that did not finish in time")
+    logging.shutdown()
+    sys.stdout.flush()
+    os._exit(1)
+
+
+async def _serve_until_signal(server: LinkServer) -> None:
+    loop = asyncio.get_running_loop()
+    task = loop.create_task(server.serve(), name=f"serve {server.name}")
+
+    def stop() -> None:
+        task.cancel()
+        for number in _SIGNALS:  # a second signal ends the process immediately
+            loop.remove_signal_handler(number)
+            signal.signal(number, signal.SIG_DFL)
+
+    if threading.current_thread() is threading.main_thread():  # other threads get no signals, and end with the process
+        for number in _SIGNALS:
+            loop.add_signal_handler(number, stop)
+        _caught.add(loop)
+    await asyncio.wait((task,))
+    if not task.cancelled():
+        task.result()
+
+
+_caught: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+"""Loops that handle signals."""
+
+
+def _hold_signals() -> None:
+    if _caught:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+
+
+def _let_signals() -> None:
+    if _caught:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+
+def _release_signals() -> None:
+    """In a forked process: otherwise a signal to the child would wake the parent's event loop and end the service."""
+    if _caught:
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        _let_signals()
+
+
+# Signals are blocked until the child has its own handlers, because it may be terminated right after the fork.
+os.register_at_fork(before=_hold_signals, after_in_parent=_let_signals, after_in_child=_release_signals)
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    """Return a uvloop loop if uvloop is installed, otherwise an asyncio loop."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()

@@ -1,1 +1,0 @@
-"""A service's handlers as an ASGI or WSGI application."""

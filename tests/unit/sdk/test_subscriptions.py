@@ -1,0 +1,132 @@
+"""Event handlers and upgrades."""
+
+from typing import Annotated, Any
+
+import pytest
+from fastapi import Depends
+from fastapi.testclient import TestClient
+from openapi_spec_validator import validate
+from pydantic import BaseModel
+
+from meshq import Context, Service
+from meshq.testing import TestMesh, run
+
+
+class V1(BaseModel):
+    cents: int
+
+
+class V3(BaseModel):
+    amount: float
+
+
+def with_upgrades(seen: list[Any]) -> Service:
+    orders = Service("orders")
+
+    @orders.upgrade("payments.settled", 2, 3)
+    def to_model(ctx: Context, old: dict[str, float]) -> V3:
+        return V3(**old)
+
+    @orders.on("payments.settled@3", mode="ordered")
+    async def settled(event: "V3", ctx: Context, currency: Annotated[str, Depends(lambda: "EUR")]) -> None:
+        seen.append((ctx.topic, event, currency))
+
+    @orders.upgrade("payments.settled", 1, 2)
+    async def to_amount(old: V1) -> dict[str, float]:
+        return {"amount": old.cents / 100}
+
+    return orders
+
+
+@run
+async def test_old_events_reach_the_handler_through_upgrades() -> None:
+    seen: list[Any] = []
+    async with TestMesh() as mesh:
+        await mesh.serve(with_upgrades(seen))
+        for major, data in ((1, {"cents": 150}), (2, {"amount": 1.5}), (3, {"amount": 1.5}), (1, {"cents": "many"})):
+            await mesh.client("shop").publish(f"payments.settled@{major}", data)
+            await mesh.settle()
+        assert [each.status for each in mesh.dead("orders")] == [422]
+    assert seen == [(f"payments.settled.v{major}", V3(amount=1.5), "EUR") for major in (1, 2, 3)]
+
+
+def test_openapi_document_has_the_payload_of_each_major_version() -> None:
+    document = with_upgrades([]).openapi()
+    validate(document)
+    schemas = {
+        item["post"]["summary"]: item["post"]["requestBody"]["content"]["application/json"]["schema"].get("$ref")
+        for item in document["paths"].values()
+    }
+    assert schemas == {
+        "payments.settled@1": "#/components/schemas/V1",
+        "payments.settled@2": None,
+        "payments.settled@3": "#/components/schemas/V3",
+    }
+
+
+def test_shortest_chain_of_upgrades_is_used() -> None:
+    orders, seen = Service("orders"), list[str]()
+    orders.on("a.b@4")(lambda event: seen.append(event))
+    for old, new in [(1, 2), (2, 3), (3, 4), (1, 3), (2, 9)]:
+        orders.upgrade("a.b", old, new)(lambda event, new=new: f"{event}>{new}")
+    TestClient(orders).post("/.meshq/on/a-b-v1", json="1")
+    assert seen == ["1>3>4"]
+
+
+@pytest.mark.parametrize(("data", "kind"), [("tea", str), (7, int), (b"\xff", bytes), ([1], list[int]), ([1], Any)])
+@run
+async def test_event_of_any_type_is_the_body(data: Any, kind: Any) -> None:
+    orders, seen = Service("orders"), list[Any]()
+
+    @orders.on("a.b")
+    def handle(event: kind) -> None:
+        seen.append(event)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(orders)
+        await mesh.client("shop").publish("a.b", data)
+        await mesh.settle()
+    assert seen == [data]
+
+
+def test_declarations_are_named_after_event_and_mode() -> None:
+    orders = Service("orders")
+    for options in ({}, {}, {"mode": "exclusive", "filter": {"ce-type": "x"}}):
+        orders.on("a.b", **options)(lambda: None)  # type: ignore[arg-type]
+    orders.on("a.*@2", name="all", mode="replay", start=0)(lambda: None)
+    declarations = {name: each.declaration() for name, each in orders.subscriptions.items()}
+    assert sorted(declarations) == ["a-b-v1", "a-b-v1-2", "a-b-v1-exclusive", "all"]
+    assert declarations["a-b-v1-exclusive"]["filter"] == {"ce-type": "x"}
+    assert declarations["all"] == {"events": "a.*@2", "path": "/.meshq/on/all", "mode": "replay", "from": 0}
+
+
+def test_topic_selects_the_handler_for_subscriptions_of_an_earlier_release() -> None:
+    orders, seen = Service("orders"), list[str]()
+    orders.post("/{anything:path}")(lambda anything: seen.append("catch-all"))
+    orders.on("payments.settled")(lambda: seen.append("settled"))
+    orders.on("refunds.made", name="refunds")(lambda: seen.append("refund"))
+
+    def deliver(name: str, topic: str) -> int:
+        return TestClient(orders).post(f"/.meshq/on/{name}", headers={"Meshq-Topic": topic}).status_code
+
+    assert deliver("refunds", "refunds.made.v1") == 204
+    assert deliver("old-name", "payments.settled.v1") == 204
+    assert deliver("refunds", "refunds.refused.v1") == 204  # the subscription used to have a wider pattern
+    assert deliver("old-name", "refunds.refused.v1") == 404
+    assert seen == ["refund", "settled"]
+
+
+def test_invalid_declarations_are_rejected() -> None:
+    orders = Service("orders")
+    orders.on("a.b", name="mine")(lambda: None)
+    with pytest.raises(ValueError, match="two subscriptions are named 'mine'"):
+        orders.on("a.c", name="mine")(lambda: None)
+    with pytest.raises(TypeError, match="only one of first, second can be the event"):
+        orders.on("a.c")(lambda first, second: None)
+    with pytest.raises(ValueError, match="Mode"):
+        orders.on("a.b", mode="sometimes")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="A b"):
+        orders.on("A b")
+    with pytest.raises(ValueError, match="from a lower major to a higher one"):
+        orders.upgrade("a.b", 2, 2)
+    assert list(orders.subscriptions) == ["mine"]
