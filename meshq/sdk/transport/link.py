@@ -55,6 +55,8 @@ class LinkWay(asyncio.Protocol):
                     raise
         except TimeoutError:
             raise OSError(f"no answer within {OPEN_WITHIN:g} s") from None
+        finally:
+            self._opened.cancel()  # if this was cancelled while connecting, nobody would retrieve a later failure
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
