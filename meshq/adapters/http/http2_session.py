@@ -245,10 +245,10 @@ class Http2Session(H2Connection):
         self._budget = min(FLOOD_BUDGET, self._budget + frames)
 
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
-        """Send one DATA frame, which earns the client a free window update for the stream and for the connection."""
+        """Send one DATA frame. Each KiB earns the client a free window update for the stream and for the connection."""
         self.send_data(stream_id, data, end_stream)
-        if len(data) >= 1024:  # otherwise the client could open its window byte by byte
-            self._free_updates += 2
+        # Not per frame, because clients such as Go's update their windows whenever the application reads a few KiB.
+        self._free_updates += 2 * (len(data) // 1024)
 
     def send_stream_error(self, stream_id: int) -> None:
         """Send PROTOCOL_ERROR, even if a complete response has closed the stream.

@@ -559,6 +559,17 @@ def test_time_and_answered_requests_allow_more_of_them() -> None:
     assert not client.goaways
 
 
+def test_client_may_update_its_windows_after_each_small_read() -> None:
+    size, read_size = 2**20, 4096
+    client = Http2Client(lambda exchange: exchange.respond(HttpResponse(200, [], bytes(size))), window=size)
+    client.h2.increment_flow_control_window(size)
+    stream = client.ask(asking())
+    assert client.status(stream) == 200
+    client.send(frame(PRIORITY, bytes(5), stream) * (FLOOD_BUDGET - 100))  # so that a short response suffices
+    client.send((window(read_size) + window(read_size, stream)) * (size // read_size))
+    assert not client.goaways
+
+
 def quick_resets(client: Http2Client, count: int) -> bytes:
     for _ in range(count):
         stream = client.h2.get_next_available_stream_id()
