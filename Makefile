@@ -56,7 +56,7 @@ test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and 
 
 # Browser tests run separately: starting or stopping a container changes the machine's addresses, and Chromium then drops
 # its requests, even to localhost (ERR_NETWORK_CHANGED). pytest exits with 5 if ARGS selects no test.
-test-all: $(ready) need-all-test-tools need-browser  ## Run the extended suite: clusters, chaos, browser, containers, Kubernetes
+test-all: $(ready) need-all-test-tools need-browser build/tools/oasdiff  ## Run the extended suite: clusters, chaos, browser, containers, Kubernetes
 	@$(bin)/python -m tests.support.servers.kubernetes || echo "make: continuing without the Kubernetes tests"
 	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
 	@MESHQ_TEST_LONG=1 $(side-by-side) tests/typing -m "(long or docker or kubernetes) and not browser" $(ARGS)
@@ -66,7 +66,7 @@ unit: $(ready)  ## Run the tests that need no servers
 	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo $(ARGS)
 
 contract:  ## Run the contract suites on every adapter, including their extended tests
-e2e:  ## Run the end-to-end tests, including the extended ones
+e2e: build/tools/oasdiff  ## Run the end-to-end tests, including the extended ones
 fault:  ## Run the fault-injection tests, including the extended ones
 contract e2e fault: $(ready) need-all-test-tools
 	@MESHQ_TEST_LONG=1 $(pytest) tests/$@ $(ARGS)
@@ -255,6 +255,11 @@ need-browser: .venv/browser
 .venv/browser: tests/support/browser.lock $(ready)
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
 	@touch $@
+
+# For the test of docs/api-compatibility.md, which names the same version.
+build/tools/oasdiff: Makefile
+	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \
+		echo "make: could not build oasdiff (needs Go 1.26); continuing without its tests"
 
 # The apps that `make migration` runs, and their dependencies.
 shop := tests/migration/shop

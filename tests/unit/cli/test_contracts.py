@@ -19,17 +19,23 @@ app = Service("orders", version="1.0.0")
 @app.post("/create")
 async def create() -> None: ...
 
+@app.on("payments.settled@1")
+async def settled(event: dict) -> None: ...
+
 print("starting")
 app.run()
 """
 
 FASTAPI = """
+import meshq
 from fastapi import FastAPI
 
 app = FastAPI(title="orders", version="1.0.0")
 
 @app.post("/create")
 async def create() -> None: ...
+
+meshq.run(app)
 """
 
 FAILING = """
@@ -54,14 +60,18 @@ def contracts(source: str, *arguments: str) -> Result:
     return CliRunner().invoke(app, ["contracts", *arguments])
 
 
-@pytest.mark.parametrize("source", [SERVICE, FASTAPI], ids=["service", "fastapi"])
-def test_prints_only_the_document_and_does_not_start_the_app(source: str) -> None:
+@pytest.mark.parametrize(
+    ("source", "paths"),
+    [(SERVICE, {"/create", "/.meshq/on/payments-settled-v1"}), (FASTAPI, {"/create"})],
+    ids=["service", "fastapi"],
+)
+def test_prints_only_the_document_and_does_not_start_the_app(source: str, paths: set[str]) -> None:
     result = contracts(source, "orders_app:app")
 
     assert result.exit_code == 0, result.output
     document = json.loads(result.stdout)
     assert document["info"] == {"title": "orders", "version": "1.0.0"}
-    assert list(document["paths"]) == ["/create"]
+    assert set(document["paths"]) == paths
 
 
 def test_yaml_output_is_the_same_document() -> None:
