@@ -5,7 +5,6 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -122,35 +121,3 @@ def read_document(file: str, hint: str, example: str) -> "Document":
         return Document(read_file(file, hint).decode(), example)
     except (BadSettings, UnicodeDecodeError) as error:
         raise typer.BadParameter(f"{file}: {error}", param_hint=hint) from error
-
-
-def map_of(file: str, hint: str, such_as: str) -> dict[str, Any]:
-    """Reads a JSON or YAML map with `read_file`. `such_as` is an example for the error message."""
-    from ruamel.yaml.error import YAMLError
-
-    try:
-        found = _parsed(read_file(file, hint).decode())
-    except (YAMLError, ValueError, RecursionError) as error:
-        mark = getattr(error, "problem_mark", None)
-        where = f", line {mark.line + 1}" if mark is not None else ""
-        raise typer.BadParameter(
-            f"{file}{where} is not YAML: {getattr(error, 'problem', None) or error}", param_hint=hint
-        ) from error
-    if not isinstance(found, dict):
-        raise typer.BadParameter(f"{file} must hold a map such as {such_as}", param_hint=hint)
-    plain: dict[str, Any] = json.loads(json.dumps(found, default=_date))
-    return plain
-
-
-def _parsed(text: str) -> Any:
-    """JSON is tried first, because it is read faster and may be indented with tabs."""
-    from ruamel.yaml import YAML
-
-    try:
-        return json.loads(text)
-    except ValueError:
-        return YAML(typ="safe", pure=True).load(text)
-
-
-def _date(value: Any) -> str:
-    return value.isoformat() if isinstance(value, date) else str(value)

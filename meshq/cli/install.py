@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import typer
 
 from meshq.cli.exits import BAD_SETTINGS, FAILED, leave, leaving_on_bad_settings
-from meshq.cli.given import listen_option, map_of, port_option, read_file
+from meshq.cli.given import listen_option, port_option, read_document, read_file
 
 if TYPE_CHECKING:
     from meshq.kube.inject import Result
@@ -75,7 +75,7 @@ LEFT = (
 def _manifests(namespace: str, files: list[str] | None, settings: list[str] | None, *, names_only: bool = False) -> str:
     from meshq.kube.install import manifests
 
-    given = [map_of(file, "--values", "{brokerUrl: amqp://rabbitmq.infra}") for file in files or ()]
+    given = [read_document(file, "--values", "brokerUrl: amqp://rabbitmq.infra").as_json() for file in files or ()]
     with leaving_on_bad_settings():
         return manifests(namespace, *given, *map(_set, settings or ()), names_only=names_only)
 

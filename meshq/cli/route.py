@@ -182,8 +182,6 @@ def clear(service: Service, dry_run: DryRun = False, control: ControlUrl = None)
 
 def _read_policy(file: str) -> dict[str, Any]:
     """Validates the file here, because the control API receives JSON and cannot report line numbers."""
-    from pydantic_core import to_jsonable_python
-
     from meshq.formats.route_policy import RoutePolicy
     from meshq.settings import BadSettings
 
@@ -192,7 +190,7 @@ def _read_policy(file: str) -> dict[str, Any]:
         document.validate(RoutePolicy, document.at())
     except BadSettings as invalid:
         leave(FAILED, *(f"{file}: {error}" for error in invalid.faults))
-    return dict(to_jsonable_python(document.at()))
+    return document.as_json()
 
 
 def changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:

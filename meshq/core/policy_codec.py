@@ -27,7 +27,7 @@ from meshq.core.scaling.policy import scaling_as_json
 from meshq.core.scaling.values import DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
 from meshq.core.units import parse_duration_ms, parse_timestamp, show_duration_ms, show_timestamp
 
-LINK_PATTERN = r"https?://[!#-;=?-~]+"
+LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
 """Visible ASCII without " < >, because the URL goes into a Link header."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -13,7 +13,6 @@ from pydantic import (
     BeforeValidator,
     Field,
     SkipValidation,
-    StrictBool,
     ValidateAs,
     ValidationError,
     WithJsonSchema,
@@ -73,11 +72,6 @@ def _version(value: Any) -> Version:
     except BadName as error:
         hint = f'; YAML reads {value} as a number: write it in full, as "{value}.0"' if isinstance(value, float) else ""
         raise ValueError(f"{error}{hint}") from error
-
-
-def _port_key(key: Any) -> Any:
-    """JSON has only text keys."""
-    return int(key) if isinstance(key, str) and key.isdecimal() else key
 
 
 def _variable(value: Any) -> str:
@@ -168,7 +162,7 @@ class App(StrictModel):
     """The number of replicas, each with its own sidecar. Ignored with `scale`."""
     health: Annotated[str, matching(r"(/\S*)?", "a path such as /healthz")] = ""
     """The path of the app's health probe. Without it the probe is a TCP connect."""
-    intercept: dict[Annotated[Port, BeforeValidator(_port_key)], ServiceAddress] = Field(default_factory=dict)
+    intercept: dict[Port, ServiceAddress] = Field(default_factory=dict)
     """Ports on localhost that lead to a service: `{8081: billing@1}`. Each port can be named once in the file."""
     subscribe: Annotated[tuple[Subscription, ...], _PARSED_SEPARATELY] = ()
     """Events that are posted to the app: `{event: orders.placed, path: /on/placed}`, with `name`, `mode`, `filter` and `from` as at
@@ -184,7 +178,7 @@ class App(StrictModel):
     """The scaling policy, in place of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
     host_ports: NotHere = None
     dns_capture: NotHere = None
-    proxy: StrictBool = False
+    proxy: bool = False
     """Whether the app gets `HTTP_PROXY`, so that it reaches `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, integer(1, 65533)] | None = None
     """The port of the first replica's sidecar; each further replica adds 10. Without it the sidecars count from 3600.
@@ -261,7 +255,7 @@ def _apps(document: Document, faults: list[SettingFault]) -> Iterator[App]:
         entry["subscribe"] = _subscriptions(entry.get("subscribe"), document, index, faults)
         entry["sidecar"] = _sidecar(entry.get("sidecar"), document, index, faults)
         try:
-            app = document.validate(App, entry, ("apps", index))
+            app = document.validate(App, entry, ("apps", index), strict=False)
         except BadSettings as invalid:
             faults += invalid.faults
         else:

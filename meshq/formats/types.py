@@ -55,9 +55,15 @@ def _integral(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
+def _not_boolean(value: Any) -> Any:
+    if isinstance(value, bool):
+        raise ValueError(f"give a whole number (given: {value})")  # noqa: TRY004 - as pydantic requires
+    return _integral(value)
+
+
 def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
-    """A whole number within bounds. Booleans and text are errors."""
-    bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_integral)]
+    """A whole number within bounds. A boolean is an error, and so is text, unless validation has `strict=False`."""
+    bounded = Annotated[int, Strict(), Field(ge=minimum, le=maximum), BeforeValidator(_not_boolean)]
     return GetPydanticSchema(lambda _, generate: generate(bounded))
 
 

@@ -6,9 +6,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
+from pydantic_core import to_jsonable_python
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
+from ruamel.yaml.constructor import RoundTripConstructor
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
+from ruamel.yaml.nodes import ScalarNode
 from ruamel.yaml.scalarbool import ScalarBoolean
 
 from meshq.settings.values import BadSettings, SettingFault
@@ -45,18 +48,27 @@ class Document:
     def fault(self, location: Location, message: str) -> SettingFault:
         return SettingFault(self._place(location), message, self.line(location))
 
-    def validate(self, model: type[_Model], data: object, base: Location = (), context: object = None) -> _Model:
-        """Validates `data`, which stands at `base` in the document. Raises BadSettings with every error."""
+    def as_json(self) -> dict[str, Any]:
+        """The whole document, with keys and dates as text."""
+        return dict(to_jsonable_python(self.at(), fallback=str))
+
+    def validate(self, model: type[_Model], data: object, base: Location = (), **options: Any) -> _Model:
+        """Validates `data`, which stands at `base` in the document.
+
+        Args:
+            **options: Arguments of `model_validate`. `strict=False` accepts quoted numbers, and `yes` as true.
+
+        Raises:
+            BadSettings: With every error.
+        """
         try:
-            return model.model_validate(data, context=context)
+            return model.model_validate(data, **options)
         except ValidationError as invalid:
             raise BadSettings(self.faults(invalid, base)) from None
 
     def faults(self, invalid: ValidationError, base: Location = ()) -> list[SettingFault]:
         """The errors of the value at `base`, in the order of the file."""
-        errors = [
-            self.fault((*base, *error["loc"]), error["msg"].removeprefix("Value error, ")) for error in invalid.errors()
-        ]
+        errors = [self.fault((*base, *error["loc"]), error["msg"]) for error in invalid.errors()]
         return sorted(errors, key=lambda error: error.line or 0)
 
     def _place(self, location: Location) -> str:
@@ -90,14 +102,33 @@ class Document:
         return line
 
 
+class _Constructor(RoundTripConstructor):
+    def text(self, node: ScalarNode) -> str:
+        """Joins the surrogate pairs with which JSON escapes characters such as emoji."""
+        return str(self.construct_scalar(node)).encode("utf-16", "surrogatepass").decode("utf-16")
+
+    def timestamp(self, node: ScalarNode) -> object:
+        """An impossible date stays text, so that the model reports it with its line."""
+        try:
+            return self.construct_yaml_timestamp(node)
+        except ValueError:
+            return node.value
+
+
+_Constructor.add_constructor("tag:yaml.org,2002:str", _Constructor.text)
+_Constructor.add_constructor("tag:yaml.org,2002:timestamp", _Constructor.timestamp)
+
+
 def _parsed(text: str, keys: str) -> CommentedMap:
+    yaml = YAML(typ="rt", pure=True)
+    yaml.Constructor = _Constructor
     try:
-        root = YAML(typ="rt", pure=True).load(text)
+        root = yaml.load(text)
     except MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         problem = str(error.problem or "cannot be read").splitlines()[0]
         raise BadSettings([SettingFault("", f"not YAML: {problem}", line)]) from error
-    except (YAMLError, ValueError, RecursionError) as error:  # ValueError: an impossible date
+    except (YAMLError, ValueError, KeyError, RecursionError) as error:  # `!!int x` and `!!bool x` raise built-in errors
         raise BadSettings([SettingFault("", f"not YAML: {str(error).splitlines()[0]}")]) from error
     if not isinstance(root, CommentedMap):
         raise BadSettings([SettingFault("", f"the file must hold a map with {keys}")])

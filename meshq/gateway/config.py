@@ -13,7 +13,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from meshq.core.call import MAX_TIMEOUT_MS
 from meshq.core.http import carry, controls, is_path
@@ -236,7 +236,7 @@ def _origin(text: str) -> str:
 class Cors(StrictModel):
     allow_origins: Annotated[tuple[Annotated[Text, AfterValidator(_origin)], ...], Field(min_length=1)]
     """The allowed origins: `https://shop.example`, `https://*.shop.example` or `*`."""
-    allow_credentials: StrictBool = False
+    allow_credentials: bool = False
     """Whether browsers may send cookies and credentials. Do not combine it with the origin `*`."""
     allow_methods: tuple[Token, ...] = ("GET", "HEAD", "POST")
     """The allowed methods. Default: GET, HEAD and POST."""
@@ -467,9 +467,9 @@ class Listener(StrictModel):
     """The host of the listener, such as `shop.example` or `*.shop.example`. Default: all other hosts."""
     tls: Certificate | None = None
     """Serves HTTPS with this certificate."""
-    proxy_protocol: StrictBool = False
+    proxy_protocol: bool = False
     """Whether each connection begins with a PROXY protocol header. Requires `trustedProxies`."""
-    http2: StrictBool | None = None
+    http2: bool | None = None
     """Whether clients may use HTTP/2. Default: true with `tls`, otherwise false."""
 
     @property
@@ -488,7 +488,7 @@ class FromKubernetes(StrictModel):
 
     service: Annotated[Text, matching("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
     """The gateway's Service, as `namespace/name`."""
-    service_per_gateway: StrictBool = False
+    service_per_gateway: bool = False
     """Whether each Gateway gets its own Service."""
     ignored_annotations: tuple[Text, ...] = ()
     """Annotations of other ingress controllers that the gateway may ignore."""
@@ -554,7 +554,7 @@ def read(path: Path) -> Sources:
 def parse(text: str) -> GatewayFile:
     """Raises BadSettings with every fault."""
     document = Document(text, "listeners: and routes:")
-    config = document.validate(GatewayFile, document.at())
+    config = document.validate(GatewayFile, document.at(), strict=False)
     faults = [
         document.fault(place, message) for place, message in (*_empty_values(document.at()), *_contradictions(config))
     ]

@@ -19,7 +19,7 @@ class AdmissionRequest(BaseModel):
     @field_validator("pod")
     @classmethod
     def _check_kind(cls, pod: dict[str, Any]) -> dict[str, Any]:
-        if pod.get("kind") != "Pod":
+        if pod.get("kind") != "Pod" or not all(isinstance(pod.get(key), dict) for key in ("metadata", "spec")):
             raise ValueError("must be a Pod")
         return pod
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from jsonschema import Draft202012Validator, FormatChecker
-from pydantic_core import to_jsonable_python
 
 from meshq.dev import meshfile
 from meshq.formats.access_policy import parse_access_policy
@@ -52,7 +51,7 @@ def validator(name: str) -> Draft202012Validator:
 
 def schema_errors(name: str, text: str) -> list[str]:
     """Validates the YAML as editors do: keys and dates are strings."""
-    errors = validator(name).iter_errors(to_jsonable_python(Document(text).at()))
+    errors = validator(name).iter_errors(Document(text).as_json())
     return [f"{error.json_path}: {error.message}" for error in errors]
 
 

@@ -192,9 +192,20 @@ def test_broken_yaml_is_told_with_its_line() -> None:
     assert fault.startswith("line 3: not YAML: ")
 
 
-def test_an_impossible_date_is_a_fault_of_the_file() -> None:
-    (fault,) = faults("mesh: 2026-02-30\n")
-    assert fault.startswith("not YAML: day ")
+def test_impossible_date_is_reported_with_its_line_and_the_other_errors() -> None:
+    date, port = faults(app("subscribe: [{event: a, path: /a, mode: replay, from: 2026-02-30}],\n     port: true"))
+    assert date.startswith("line 2: apps[0] (orders).subscribe[0].from: '2026-02-30' is not")
+    assert port.startswith("line 3: apps[0] (orders).port: give a whole number")
+
+
+def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
+    (only,) = meshfile.parse(app("port: '8080', proxy: yes, scale: {max: '5', quantile: '0.9'}")).apps
+    assert (only.port, only.proxy, only.scale) == (8080, True, ScalingPolicy(max=5, quantile=0.9))
+
+
+def test_json_escapes_and_explicit_string_tags_are_text() -> None:
+    (only,) = meshfile.parse(app(r'env: {A: "\ud83d\ude00", B: !!str 1.10}')).apps
+    assert only.env == {"A": "\N{GRINNING FACE}", "B": "1.10"}
 
 
 def test_every_fault_is_told_at_once_in_the_order_of_the_file() -> None:

@@ -262,6 +262,10 @@ def test_everything_that_is_wrong_is_said_at_once() -> None:
     }
 
 
+def test_link_scheme_is_case_insensitive() -> None:
+    assert read(deprecated={1: {"link": "HTTPS://a/b"}}).deprecated[1].link == "HTTPS://a/b"
+
+
 def test_percentage_must_be_finite() -> None:
     assert list(faults({"mirror": {"to": 3, "percent": float("nan")}})) == ["mirror.percent"]
 

@@ -49,6 +49,11 @@ def faults(text: str) -> list[str]:
     return [str(fault) for fault in bad.value.faults]
 
 
+def test_quoted_numbers_and_yaml_1_1_booleans_are_accepted() -> None:
+    (listener,) = config.parse("listeners: [{port: '8443', http2: on}]" + HTTP_ROUTE).listeners
+    assert (listener.port, listener.http2) == (8443, True)
+
+
 def test_the_rules_of_an_httproute_are_taken_as_they_are() -> None:
     first, second = config.parse(HTTP_ROUTE).routes[0].rules
     assert first.timeouts.ms == 2000

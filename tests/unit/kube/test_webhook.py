@@ -91,8 +91,9 @@ def test_a_patch_names_what_differs() -> None:
         b"[" * 100_000,
         b'{"apiVersion": "admission.k8s.io/v1beta1", "request": {"uid": "7", "object": {"kind": "Pod"}}}',
         b'{"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "object": {"kind": "Job"}}}',
+        b'{"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "object": {"kind": "Pod"}}}',
     ],
-    ids=["empty", "deeply nested", "old version", "not a pod"],
+    ids=["empty", "deeply nested", "old version", "not a pod", "empty pod"],
 )
 def test_invalid_review_gets_400(body: bytes) -> None:
     response = client.post("/inject", content=body)
