@@ -554,15 +554,11 @@ class Exchange(Protocol):
         """Answer 101 and give the connection to `successor`. False, without any effect, if the connection has other
         requests or cannot be handed over, as with HTTP/2."""
 
-    def stream(self, response: HttpResponse, successor: "Successor") -> bool:
-        """Answer with `response`, and let `successor` write its body, which ends with the connection. Returns False
-        like `upgrade`."""
-
 
 class Successor(Protocol):
-    """Continues a connection of the HTTP server in another protocol, or writes the body of an answer. An
-    asyncio.Protocol, which gets `connection_made` and, in `data_received`, the bytes that follow the request. The
-    server still counts and closes the connection."""
+    """Continues a connection of the HTTP server in another protocol. An asyncio.Protocol, which gets
+    `connection_made` and, in `data_received`, the bytes that follow the request. The server still counts and closes the
+    connection."""
 
     def connection_made(self, transport: Any) -> None: ...
     def data_received(self, data: bytes) -> None: ...

@@ -10,6 +10,7 @@ from typing import Any
 from fastapi import FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
 from fastapi.routing import iter_route_contexts
+from fastapi.security.base import SecurityBase
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -18,6 +19,7 @@ from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import HttpResponse, method_not_allowed, no_such_path, problem
 
 MAX_REPORTED_ERRORS = 20
+_FRAMING = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})
 
 
 def create_app(title: str, **options: Any) -> FastAPI:
@@ -41,7 +43,7 @@ def create_app(title: str, **options: Any) -> FastAPI:
     app = FastAPI(title=title, **defaults | options)
     app.add_middleware(_HeadAsGet)
     app.exception_handler(Refused)(_refused)
-    app.exception_handler(HTTPException)(_http_error)
+    app.exception_handler(HTTPException)(http_error)
     app.exception_handler(RequestValidationError)(_validation_error)
     app.exception_handler(Exception)(_internal_error)
     return app
@@ -51,16 +53,34 @@ async def allow_anonymous() -> None:
     """The dependency of a router whose endpoints need no credentials."""
 
 
+def permission_of(route: Any) -> Any:
+    """Return the route's authorisation dependency, which is a security scheme or `allow_anonymous`, or else None."""
+    declared = (each.dependency for each in getattr(route, "dependencies", ()))
+    return next((each for each in declared if each is allow_anonymous or isinstance(each, SecurityBase)), None)
+
+
 async def deny_by_default(request: Request) -> None:
-    """An application's dependency: rejects requests to endpoints whose router does not have `allow_anonymous`."""
-    if not any(each.dependency is allow_anonymous for each in request.scope["route"].dependencies):
+    """An application's dependency: rejects requests to endpoints whose router has no authorisation dependency."""
+    if permission_of(request.scope["route"]) is None:
         raise refuse(Code.DENIED, "this endpoint has no authorisation rule")
 
 
-def to_response(response: HttpResponse) -> Response:
-    """Convert a response. Its headers keep their order, case and duplicates, and only Content-Length is added."""
-    converted = Response(response.body, response.status)
-    converted.raw_headers = [*response.headers, *converted.raw_headers]
+def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
+    """Convert a response. Its end-to-end headers keep their order, case and duplicates.
+
+    Args:
+        response: The response.
+        is_head: It is a relayed response to HEAD, so its Content-Length describes a body that it does not have.
+    """
+    status, headers, body = response
+    keeps_length = status == 304 or (is_head and not body and status != 204)
+    converted = Response(b"" if status in (204, 304) else body, status)
+    end_to_end = [
+        (name, value.strip(b" \t"))
+        for name, value in headers
+        if name.lower() not in _FRAMING or (keeps_length and name.lower() == b"content-length")
+    ]
+    converted.raw_headers = end_to_end if keeps_length else end_to_end + converted.raw_headers
     return converted
 
 
@@ -78,7 +98,8 @@ async def _refused(_: Request, error: Refused) -> Response:
     return to_response(error.problem.as_response())
 
 
-async def _http_error(request: Request, error: HTTPException) -> Response:
+async def http_error(request: Request, error: HTTPException) -> Response:
+    """The handler of Starlette's own errors, such as 404 and 405."""
     routes = list(iter_route_contexts(request.app.routes))
     if error.status_code == 404:
         paths = dict.fromkeys(route.path_format for route in routes if getattr(route, "include_in_schema", False))

@@ -4,19 +4,22 @@ import asyncio
 import logging
 import threading
 from collections.abc import Coroutine, Mapping
-from typing import Any, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshq.adapters.clock import SystemClock
 from meshq.cli.reach import MeshAway, checked
 from meshq.control import DOMAIN
 from meshq.control.access import Access
-from meshq.control.api import ControlHandlers
 from meshq.control.app import mesh_at
 from meshq.control.errors import Unreachable
 from meshq.control.mesh import ControlledMesh
 from meshq.core.call import address_of
 from meshq.core.errors import Refused
 from meshq.core.http import HttpRequest, HttpResponse
+
+if TYPE_CHECKING:
+    from meshq.control.api.application import ControlApplication
 
 T = TypeVar("T")
 
@@ -39,16 +42,22 @@ class Direct:
 
     async def _open(self, broker: str, registry: str, environment: Mapping[str, str]) -> ControlledMesh:
         mesh = mesh_at(broker, registry, environment.get("MESHQ_MESH") or "default", environment, SystemClock())
-        self._api = ControlHandlers(mesh, Access(DOMAIN))
         await mesh.open()
         return mesh
+
+    @cached_property
+    def _api(self) -> "ControlApplication":
+        """Imported on first use, because FastAPI is slow to load and `call` and `publish` do not need it."""
+        from meshq.control.api.application import ControlApplication
+
+        return ControlApplication(self._mesh, Access(DOMAIN))
 
     def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
         try:
             with self._one:
                 if self._closed:
                     raise MeshAway("this connection to the mesh is closed")
-                return checked(self._runner.run(asyncio.wait_for(self._api.answer(request), timeout)), "")
+                return checked(self._runner.run(asyncio.wait_for(self._api.respond(request), timeout)), "")
         except TimeoutError as error:
             raise MeshAway(f"broker and registry did not answer within {timeout:g} s: try again") from error
 
@@ -69,7 +78,8 @@ class Direct:
     def close(self) -> None:
         with self._one:
             self._closed = True
-            self._runner.run(self._api.close())
+            if "_api" in vars(self):
+                self._runner.run(self._api.overview.close())
             self._runner.run(self._mesh.close())
         self._runner.close()
         logging.disable(logging.NOTSET)

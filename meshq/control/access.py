@@ -12,47 +12,12 @@ are refused to everybody. Registrations always need the token of their service.
 
 import hmac
 from dataclasses import dataclass
-from enum import Enum
 
-from meshq.control import dashboard, registration
-from meshq.core.call import PATH_PREFIX
+from meshq.control.tokens import Tokens
 from meshq.core.errors import Code, refuse
 from meshq.core.hosts import Whose, is_address, is_cross_site, is_foreign, read_host
-from meshq.core.http import READS, HttpRequest, header
+from meshq.core.http import HttpRequest, header
 from meshq.core.names import bare_host
-from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
-
-_USED = (PATH_PREFIX, PUBLISH_PREFIX, b"/v1/dead", b"/v1/trace/", b"/v1/tap")
-_CHANGED = (
-    b"/v1/dead/",
-    b"/v1/logs/",
-    b"/v1/routes/",
-    b"/v1/instances/",
-    b"/v1/retire/",
-    b"/v1/subscriptions/",
-    b"/v1/gc",
-)
-
-
-class Need(Enum):
-    NOTHING = "nothing"
-    READER = "reader"  # to read the mesh's state
-    OPERATOR = "operator"  # to use the mesh in the operators' name
-    MEANT = "meant"  # to change the mesh, by a request that no web page can forge
-    SERVICE = "service"  # checked by registration.py
-
-
-def need(request: HttpRequest) -> Need:
-    target, reading = request.target, request.method in READS
-    if target.startswith(_CHANGED) and not reading:
-        return Need.MEANT
-    if target.startswith(_USED):
-        return Need.OPERATOR
-    path = target.decode("latin-1").partition("?")[0]
-    if not reading and registration.named(path):
-        return Need.SERVICE
-    # These reveal nothing about the mesh.
-    return Need.NOTHING if path == "/openapi.json" or dashboard.is_page(path) else Need.READER
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,22 +31,53 @@ class Access:
     read_token: str = ""
     """The token for reading; with "" everybody may read."""
 
-    def check(self, request: HttpRequest) -> None:
-        """Raises Refused."""
-        self._check_host(request)
-        wanted = need(request)
-        if wanted not in (Need.NOTHING, Need.READER) and is_cross_site(request.headers):
-            raise refuse(Code.DENIED, "a page of another website may only read from the control API")
-        if wanted in (Need.OPERATOR, Need.MEANT):
-            self._check_operator(request, wanted)
-        elif wanted is Need.READER and self.read_token and not _shows(request, self.read_token, self.operator_token):
+    def check_reader(self, request: HttpRequest) -> None:
+        """Raise Refused unless the request may read the state of the mesh."""
+        if self.read_token and not _shows(request, self.read_token, self.operator_token):
             raise refuse(Code.DENIED, "send a token in Meshq-Token: MESHQ_API_READ_TOKEN, or the operators'")
+
+    def check_operator(self, request: HttpRequest) -> None:
+        """Raise Refused unless the request may send and read messages."""
+        _check_same_site(request)
+        if self.operator_token:
+            if not _shows(request, self.operator_token):
+                raise refuse(Code.DENIED, "send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
+        elif self.beyond_loopback:
+            raise refuse(
+                Code.DENIED,
+                "this control API listens on more than loopback and has no MESHQ_API_TOKEN, so it refuses every "
+                "change: set a token, and send it in Meshq-Token",
+            )
+
+    def check_change(self, request: HttpRequest) -> None:
+        """Raise Refused unless the request may change the mesh."""
+        self.check_operator(request)
+        if not self.operator_token and not _is_meant(request):
+            raise refuse(Code.DENIED, "a request that changes something needs the header Meshq-Api: 1")
+
+    def check_registration(self, request: HttpRequest, tokens: Tokens, service: str) -> None:
+        """Raise Refused unless the request may register or deregister an instance of `service`."""
+        _check_same_site(request)
+        if not tokens.secrets:
+            raise refuse(
+                Code.DENIED, "this control API accepts no registrations, because MESHQ_CONTROL_SECRET is not set"
+            )
+        given = header(request.headers, b"meshq-token")
+        if given is None:
+            scheme, _, rest = (header(request.headers, b"authorization") or b"").partition(b" ")
+            given = rest.strip() if scheme.lower() == b"bearer" else b""
+        if not tokens.is_good(service, given):
+            raise refuse(
+                Code.DENIED,
+                f"registering an instance of {service} needs its token in Meshq-Token or Authorization: Bearer; "
+                f"`meshq control token {service}` makes it",
+            )
 
     def is_operator(self, request: HttpRequest) -> bool:
         """True for every request if no operators' token is set."""
         return not self.operator_token or _shows(request, self.operator_token)
 
-    def _check_host(self, request: HttpRequest) -> None:
+    def check_host(self, request: HttpRequest) -> None:
         """As on a sidecar's port: the Host must name this machine, and pages of other origins are refused."""
         host = (header(request.headers, b"host") or b"localhost").decode("latin-1")
         if not request.target.startswith(b"/") or not self._is_here(host):
@@ -106,18 +102,10 @@ class Access:
         own = scheme in ("http", "https") and (host == asked.lower() or bare_host(host) in self.hosts)
         return not own and is_foreign(origin, self.domain)
 
-    def _check_operator(self, request: HttpRequest, wanted: Need) -> None:
-        if self.operator_token:
-            if not _shows(request, self.operator_token):
-                raise refuse(Code.DENIED, "send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
-        elif self.beyond_loopback:
-            raise refuse(
-                Code.DENIED,
-                "this control API listens on more than loopback and has no MESHQ_API_TOKEN, so it refuses every change: "
-                "set a token, and send it in Meshq-Token",
-            )
-        elif wanted is Need.MEANT and not _is_meant(request):
-            raise refuse(Code.DENIED, "a request that changes something needs the header Meshq-Api: 1")
+
+def _check_same_site(request: HttpRequest) -> None:
+    if is_cross_site(request.headers):
+        raise refuse(Code.DENIED, "a page of another website may only read from the control API")
 
 
 def _shows(request: HttpRequest, *tokens: str) -> bool:

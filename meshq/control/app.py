@@ -11,11 +11,9 @@ from meshq import __version__, logs
 from meshq.adapters import choose
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.probe import ask
-from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import PrometheusMetrics
 from meshq.control import DOMAIN, SERVICE
 from meshq.control.access import Access
-from meshq.control.api import ControlHandlers
 from meshq.control.mesh import ControlledMesh, ListQueues
 from meshq.control.tokens import Tokens, parse_secrets
 from meshq.core.http import Failed, HttpRequest, HttpResponse
@@ -90,23 +88,29 @@ class Control:
         look_every: float = EVERY,
     ) -> None:
         """`look_every`: seconds between two updates of the overview."""
+        # Imported here, because commands that connect directly use this module and need no server.
+        from meshq.adapters.http.asgi import AsgiServer
+        from meshq.control.api.application import ControlApplication
+
         self._mesh = mesh
-        self._api = ControlHandlers(
+        self._api = ControlApplication(
             mesh, access or Access(DOMAIN), tokens, lambda: {"meshq": __version__, **about()}, look_every
         )
-        self._server = Server()
+        self._server = AsgiServer()
 
     async def start(self, port: int, host: str = HOST) -> int:
         """Returns the port; 0 asks for a free one. Raises OSError if the port is taken."""
-        port = await self._server.listen(host, port, self._api.handle)
+        port = await self._server.listen(host, port, self._api)
         self._mesh.trace_to(choose.spans(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open()
-        self._api.look_after()
+        self._mesh.pictures.look_after()
+        self._api.overview.look_after()
         return port
 
     async def close(self) -> None:
+        self._api.overview.end_streams()
         await self._server.close(0.5)
-        await self._api.close()
+        await self._api.overview.close()
         await self._mesh.close()
 
 

@@ -1,7 +1,7 @@
 """Reads the bodies of requests to the control API: JSON, or YAML for policies."""
 
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +13,12 @@ MAX_BODY = 64 * 1024
 MAX_DEPTH = 20
 
 
-def read(request: HttpRequest) -> Any:
+def parse_json(request: HttpRequest) -> Any:
+    """Parse the body as JSON, whatever its content type. An empty body is an empty object. Raises Refused."""
+    return _json(_checked(request) or b"{}")
+
+
+def parse_json_or_yaml(request: HttpRequest) -> Any:
     """The content type decides between JSON and YAML. If it names neither, both are tried. Raises Refused."""
     body = _checked(request)
     kind = (header(request.headers, b"content-type") or b"").lower()
@@ -21,39 +26,8 @@ def read(request: HttpRequest) -> Any:
         return _json(body)
     if b"yaml" not in kind:
         with suppress(ValueError, RecursionError):
-            return _with_texts(_parsed(body))
+            return _with_texts(json.loads(body))
     return _yaml(body)
-
-
-_SHOWN = {str: "text", int: "whole number", bool: "true or false", list: "list of texts"}
-
-
-def read_map(request: HttpRequest, known: Collection[str] | Mapping[str, type]) -> dict[str, Any]:
-    """A JSON object with only the `known` keys. If `known` maps keys to types, the values are checked too; `list` means
-    a list of strings. An empty body is an empty object. Raises Refused."""
-    body = _json(_checked(request)) if request.body else {}
-    if not isinstance(body, dict):
-        raise refuse(Code.BAD_REQUEST, f"the body must be a JSON object with {', '.join(known)}")
-    if unknown := [key[:40] for key in body if key not in known]:
-        raise refuse(
-            Code.BAD_REQUEST, f"{', '.join(map(repr, unknown[:5]))}: no such key; choose from {', '.join(known)}"
-        )
-    for key, wanted in known.items() if isinstance(known, Mapping) else ():
-        if body.get(key) is not None and not _is_of(body[key], wanted):
-            raise refuse(Code.BAD_REQUEST, f"{key} is not a {_SHOWN[wanted]}")
-    return body
-
-
-def _is_of(value: Any, wanted: type) -> bool:
-    if isinstance(value, list):
-        return wanted is list and all(isinstance(each, str) for each in value)
-    return type(value) is wanted
-
-
-def read_flag(query: Mapping[str, str], name: str) -> bool:
-    if (said := query.get(name, "false")) not in ("true", "false"):
-        raise refuse(Code.BAD_REQUEST, f"{name}: {said[:40]!r} is neither true nor false")
-    return said == "true"
 
 
 def _checked(request: HttpRequest) -> bytes:
@@ -65,15 +39,10 @@ def _checked(request: HttpRequest) -> bytes:
 
 def _json(body: bytes) -> Any:
     try:
-        found = _parsed(body)
+        found = json.loads(body)
     except (ValueError, RecursionError) as error:
         raise refuse(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
     return _with_texts(found)
-
-
-def _parsed(body: bytes) -> Any:
-    """Reads 100.0 as the integer 100: JSON does not tell them apart, and some clients write the former."""
-    return json.loads(body, parse_float=lambda text: int(number) if (number := float(text)).is_integer() else number)
 
 
 def _yaml(body: bytes) -> Any:

@@ -1,4 +1,4 @@
-"""The control API's errors besides core.errors.Refused. ControlHandlers turns them into responses."""
+"""The control API's errors besides core.errors.Refused. api/application.py turns them into responses."""
 
 from meshq.ports import BrokerState
 

@@ -1,11 +1,7 @@
 """Queues of services that are gone: the registry does not know their version any more.
 
-GET  /v1/gc   those queues, and why some have to stay
-POST /v1/gc   {"queues"}: deletes those of them that are empty and have no consumer
-
-Both answer with a list of {"queue", "topic", "kind", "ready", "outcome", "detail"}, where `outcome` is `deleted` or
-`kept`. A version that the registry knows may just be scaled to zero; only `meshq retire` removes it. So nothing is
-deleted while the registry may be missing services.
+A version that the registry knows may just be scaled to zero; only `meshq retire` removes it. So nothing is deleted
+while the registry may be missing services.
 
 That cannot always be detected: a registry that lost its data learns of running services again, but never of sleeping
 ones. Callers of a deleted queue get an error, but a service whose subscription was deleted misses every event silently.
@@ -15,11 +11,8 @@ So subscriptions stay unless the request says `?force=true`.
 from collections.abc import Sequence
 from typing import Any
 
-from meshq.control import bodies
 from meshq.control.errors import InTheWay
 from meshq.control.retiring import OWN, Retiring
-from meshq.core.errors import Code, refuse
-from meshq.core.http import HttpRequest, HttpResponse, as_json, method_not_allowed
 from meshq.core.instances import Snapshot
 from meshq.core.names import parse_topic
 from meshq.core.topology import QueueName, parse_subscription_queue, read_name, results_service
@@ -58,21 +51,20 @@ def find_gone(listed: Sequence[QueueStats], picture: Snapshot) -> list[QueueStat
     return [each for each, name in gone if name.kind != "results" or results_service(each.queue) in served]
 
 
-async def answer(retiring: Retiring, request: HttpRequest, *, force: bool) -> HttpResponse:
-    if request.method not in (b"GET", b"HEAD", b"POST"):
-        return method_not_allowed(b"GET, HEAD, POST", "send GET to see what would be deleted, POST to delete it")
-    wanted = bodies.read_map(request, {"queues": list}).get("queues") if request.method == b"POST" else []
-    if wanted is None:  # only queues that the client has seen are deleted
-        raise refuse(Code.BAD_REQUEST, 'name the queues that GET shows: {"queues": ["meshq.orders.v1.call"]}')
+async def find(retiring: Retiring, *, force: bool) -> list[dict[str, Any]]:
+    """Return a row for each orphaned queue. Its `outcome` is the result that `delete` would have."""
     listed = await retiring.every_queue()
     gone = find_gone(listed, await retiring.pictures.complete())  # read after the list, to include new services
-    rows = {each.queue: _row(each, force) for each in sorted(gone, key=lambda each: each.queue)}
-    if request.method == b"POST":
-        rows = {queue: row for queue, row in rows.items() if queue in wanted}
-        left = await retiring.delete([queue for queue, row in rows.items() if not row["detail"]])
-        for queue, why in left.items():
-            rows[queue].update(outcome="kept", detail=why)
-    return as_json(list(rows.values()))
+    return [_row(each, force) for each in sorted(gone, key=lambda each: each.queue)]
+
+
+async def delete(retiring: Retiring, queues: Sequence[str], *, force: bool) -> list[dict[str, Any]]:
+    """Delete those of `queues` that are orphaned, empty and unused, and return the rows of the orphaned ones."""
+    rows = {row["queue"]: row for row in await find(retiring, force=force) if row["queue"] in queues}
+    left = await retiring.delete([queue for queue, row in rows.items() if not row["detail"]])
+    for queue, reason in left.items():
+        rows[queue].update(outcome="kept", detail=reason)
+    return list(rows.values())
 
 
 def _row(figures: QueueStats, force: bool) -> dict[str, Any]:

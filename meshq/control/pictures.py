@@ -29,7 +29,11 @@ def asking() -> Iterator[None]:
     try:
         yield
     except RegistryAway as away:
-        raise Unreachable(f"{away}; is it running, and is its URL right?") from away
+        raise registry_unreachable(away) from away
+
+
+def registry_unreachable(error: RegistryAway) -> Unreachable:
+    return Unreachable(f"{error}; is it running, and is its URL right?")
 
 
 class SharedQuestion:

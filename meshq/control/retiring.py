@@ -7,18 +7,14 @@ about messages, so a version that is used again stays.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from meshq.control import bodies
 from meshq.control.errors import Unreachable, not_ready
 from meshq.control.pictures import CurrentPicture
 from meshq.core import names, topology
-from meshq.core.call import address_of
-from meshq.core.errors import Code, refuse, refusing
-from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, problem
+from meshq.core.errors import Code, refuse
 from meshq.core.instances import ServiceRecord, Snapshot, State
 from meshq.core.policy import Policy
-from meshq.core.self_requests import read_duration_ms
 from meshq.core.topology import Queue, Topology, parse_subscription_queue, read_name, subscription_of
 from meshq.core.units import counted
 from meshq.core.views import timestamp
@@ -286,46 +282,3 @@ def _unknown(version: ServiceMajor, service: ServiceRecord | None) -> Exception:
         return refuse(Code.UNKNOWN_SERVICE, f"{version.service!r} was never registered and has no queue")
     there = ", ".join(f"v{major}" for major in sorted(service.majors)) or "no version"
     return refuse(Code.NO_SUCH_VERSION, f"{version.service} has no v{version.major}; it has {there}")
-
-
-async def answer(retiring: Retiring, request: HttpRequest, below: str, quiet_for: str | None) -> HttpResponse:
-    """`below` is the path after `/v1/retire/`."""
-    address = address_of(below)
-    if address.selector is None or address.selector.major is None:
-        raise refuse(Code.BAD_ADDRESS, f"{address} is not one major version: give one, as in {address.service}@1")
-    version = ServiceMajor(address.service, address.selector.major)
-    if request.method in READS:
-        return as_json(_body(await retiring.look(version, _quiet_ms(quiet_for))))
-    if request.method != b"POST":
-        return method_not_allowed(
-            b"GET, HEAD, POST", "send GET to see what retiring would do, POST to retire the version"
-        )
-    said = bodies.read_map(request, ("quietFor", "force"))
-    force = said.get("force") or False
-    if not isinstance(force, bool):
-        raise refuse(Code.BAD_REQUEST, "force: give true or false")
-    outcome = await retiring.retire(version, _quiet_ms(said.get("quietFor")), force=force)
-    if outcome.retired:
-        return as_json(_body(outcome))
-    why = "; ".join(reason.detail for reason in outcome.reasons)
-    return problem(409, "Still in use", f"{version.topic} is not retired: {why}", **_body(outcome))
-
-
-def _quiet_ms(given: Any) -> int:
-    if given is None:
-        return QUIET_MS
-    with refusing(Code.BAD_REQUEST, "quietFor"):
-        return read_duration_ms(given)
-
-
-def _body(outcome: Retirement) -> dict[str, Any]:
-    return {
-        "service": outcome.version.service,
-        "version": str(outcome.version.major),
-        "topic": outcome.version.topic,
-        "retired": outcome.retired,
-        "retirable": outcome.retired or not outcome.reasons,
-        "reasons": [reason._asdict() for reason in outcome.reasons],
-        "queues": outcome.queues,
-        "warning": outcome.warning,
-    }

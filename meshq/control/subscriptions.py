@@ -13,7 +13,6 @@ from meshq.control.errors import InTheWay, NotThere
 from meshq.control.pictures import CurrentPicture, asking
 from meshq.core import names
 from meshq.core.event_routing import consumers_of
-from meshq.core.http import READS, HttpRequest, HttpResponse, as_json, method_not_allowed, no_such_path
 from meshq.core.instances import Snapshot, State
 from meshq.core.known_subscriptions import Known
 from meshq.core.topology import PARTITIONS, is_broadcast, parse_subscription_queue, partition_queue, subscription_of
@@ -200,17 +199,3 @@ def _row(found: SubscriptionState) -> dict[str, Any]:
         "consumers": found.consumers,
         "state": found.state,
     }
-
-
-async def answer(subscriptions: SubscriptionList, request: HttpRequest, below: str) -> HttpResponse:
-    """`below` is the path after `/v1/subscriptions/`."""
-    service, slash, name = below.partition("/")
-    if not (service and slash and name) or "/" in name:
-        return no_such_path("here are /v1/subscriptions and /v1/subscriptions/<service>/<name>")
-    if request.method in READS:
-        return as_json(await subscriptions.look(service, name))
-    if request.method != b"DELETE":
-        return method_not_allowed(
-            b"GET, HEAD, DELETE", "send GET to see what removing it would drop, DELETE to remove it"
-        )
-    return as_json(await subscriptions.remove(service, name))

@@ -57,7 +57,7 @@ class Taps:
 
     async def next(self, query: Mapping[str, str]) -> dict[str, Any]:
         """Raises Refused, Unreachable, RegistryAway."""
-        if not is_id(query.get("tap", "")):
+        if not is_id(query["tap"]):
             raise refuse(Code.BAD_REQUEST, "tap: give this tap a name of your own, of letters and digits")
         with refusing(Code.BAD_REQUEST):
             wanted = read_wanted(query)

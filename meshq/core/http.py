@@ -85,9 +85,6 @@ class BaseExchange:
     def upgrade(self, protocol: str, successor: Any) -> bool:
         return False
 
-    def stream(self, response: HttpResponse, successor: Any) -> bool:
-        return False
-
 
 def header(headers: Headers, name: bytes) -> bytes | None:
     """The value of the first field with this lower-case name."""

@@ -17,21 +17,22 @@ MAX_INSTANCE = 63
 MAX_MAJOR = 2**31 - 1
 
 SERVICE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
+EVENT_PATTERN = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*"
 
 _SERVICE = re.compile(SERVICE_PATTERN, re.ASCII)
-_EVENT = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
+_EVENT = re.compile(EVENT_PATTERN, re.ASCII)
 _MAJOR = re.compile(r"0|[1-9][0-9]{0,9}", re.ASCII)
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^:@/?#\[\]\\\s]*))(?::[0-9]{0,5})?", re.ASCII)
 _POD = re.compile(r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}", re.ASCII)
 """Kubernetes makes random names from these characters."""
 _VERSION_LIKE = re.compile(r"v[0-9]+", re.ASCII)
 # SemVer 2.0.0, the expression that semver.org suggests (section "Is there a suggested regular expression").
-_SEMVER = re.compile(
+SEMVER_PATTERN = (
     r"(0|[1-9]\d*)\.(0|[1-9]\d*)\.(0|[1-9]\d*)"
     r"(?:-((?:0|[1-9]\d*|\d*[a-zA-Z-][0-9a-zA-Z-]*)(?:\.(?:0|[1-9]\d*|\d*[a-zA-Z-][0-9a-zA-Z-]*))*))?"
-    r"(?:\+([0-9a-zA-Z-]+(?:\.[0-9a-zA-Z-]+)*))?",
-    re.ASCII,
+    r"(?:\+([0-9a-zA-Z-]+(?:\.[0-9a-zA-Z-]+)*))?"
 )
+_SEMVER = re.compile(SEMVER_PATTERN, re.ASCII)
 
 
 class BadName(ValueError):

@@ -5,7 +5,7 @@ import math
 import re
 from datetime import UTC, datetime
 
-_DURATION = re.compile(r"(\d{1,12})(?:\.(\d{1,3}))?(ms|s|m|h|d)", re.ASCII)
+_DURATION = re.compile(r"(\d{1,13})(?:\.(\d{1,3}))?(ms|s|m|h|d)", re.ASCII)
 _SIZE = re.compile(r"(\d{1,12})\s?(B|KiB|MiB|GiB|kB|MB|GB)?", re.ASCII)
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _UNIT_BYTES = {"B": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "kB": 10**3, "MB": 10**6, "GB": 10**9}

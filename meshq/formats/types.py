@@ -67,7 +67,7 @@ def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
     return GetPydanticSchema(lambda _, generate: generate(bounded))
 
 
-def _digits_up_to(limit: int) -> str:
+def digits_up_to(limit: int) -> str:
     """A pattern for the numbers from 0 to `limit`, without leading zeros."""
     digits = str(limit)
     options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
@@ -82,7 +82,7 @@ def _digits_up_to(limit: int) -> str:
 def duration_pattern(maximum: str) -> str:
     """A pattern for the durations up to `maximum`, a whole number of days. JSON Schema has no other way to bound them."""
     limits = {unit: parse_duration_ms(maximum) // parse_duration_ms(f"1{unit}") for unit in ("ms", "s", "m", "h", "d")}
-    options = (rf"(?:{_digits_up_to(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items())
+    options = (rf"(?:{digits_up_to(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items())
     return f"0{{0,2}}(?:{'|'.join(options)})"
 
 
@@ -126,7 +126,7 @@ def _unique_keys(value: Any) -> Any:
     return value
 
 
-_MAJOR_TEXT = {"type": "string", "pattern": f"^{_digits_up_to(names.MAX_MAJOR)}$"}
+_MAJOR_TEXT = {"type": "string", "pattern": f"^{digits_up_to(names.MAX_MAJOR)}$"}
 Major = Annotated[
     int,
     BeforeValidator(_major),

@@ -38,7 +38,7 @@ class End(asyncio.Transport):
         self._protocol = protocol
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
-        if not self._closing:
+        if data and not self._closing:  # like a socket: some protocols take empty data for the end of the stream
             self.other.take(bytes(data))
 
     def write_eof(self) -> None:

@@ -21,7 +21,7 @@ from typing import NamedTuple, Protocol, cast
 
 from meshq.adapters.http.reading import RequestReader
 from meshq.adapters.http.request import Limits, MalformedRequest, RequestHead
-from meshq.adapters.http.response import CONTINUE, endless, internal_error, refusal, render, switching
+from meshq.adapters.http.response import CONTINUE, internal_error, refusal, render, switching
 from meshq.adapters.http.sockets import acknowledge, end_writing, peer_is_gone
 from meshq.core.errors import Code, Problem, Refused
 from meshq.core.http import BaseExchange, HttpRequest, HttpResponse, only_method
@@ -169,17 +169,11 @@ class _Exchange(BaseExchange):
 
     def upgrade(self, protocol: str, successor: Successor) -> bool:
         # HTTP/1.0 has no upgrades (RFC 9110 section 7.8).
-        return self.keep_alive and self.minor > 0 and self._hand_over(switching(protocol), successor)
-
-    def stream(self, response: HttpResponse, successor: Successor) -> bool:
-        return self._hand_over(endless(response), successor)
-
-    def _hand_over(self, head: bytes, successor: Successor) -> bool:
         connection = self._connection
-        if connection is None or not connection.may_hand_over(self):
+        if not self.keep_alive or self.minor == 0 or connection is None or not connection.may_hand_over(self):
             return False
         self._connection = self._hangup = None
-        connection.hand_over(head, successor)
+        connection.hand_over(switching(protocol), successor)
         return True
 
 

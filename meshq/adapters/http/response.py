@@ -309,12 +309,6 @@ def switching(protocol: str) -> bytes:
     return b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n" % protocol.encode()
 
 
-def endless(response: HttpResponse) -> bytes:
-    """The head of a response whose body ends with the connection (RFC 9112 section 6.3)."""
-    fields = map(b": ".join, response.headers)
-    return b"\r\n".join([_STATUS_LINES[response.status], *fields, b"Connection: close\r\n\r\n"])
-
-
 def refusal(status: int, detail: str) -> HttpResponse:
     """The answer to a request that the server refuses. The code is `too-large` or `bad-request`; `status` is the more
     specific HTTP status."""

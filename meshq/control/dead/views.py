@@ -107,7 +107,7 @@ def parse_since(text: str, now_ms: int) -> int:
     except ValueError:
         pass
     try:
-        time = datetime.fromisoformat(text.strip())
+        time = datetime.fromisoformat(text.strip().upper())
         return int((time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000)
     except (ValueError, OverflowError):
         raise ValueError(

@@ -5,29 +5,27 @@ request and stops some minutes after the last one. Only the instances' reports a
 """
 
 import asyncio
+import json
 import logging
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from meshq.control.access import Access
+from fastapi.sse import format_sse_event
+
 from meshq.control.errors import Unreachable
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
 from meshq.control.overview.rates import Rates
 from meshq.control.overview.state import Overview, Records
-from meshq.control.overview.viewer import Viewer, event
 from meshq.control.pictures import asking
 from meshq.core import names
 from meshq.core.errors import Code, refuse
-from meshq.core.http import HttpRequest, HttpResponse, as_json, header
 from meshq.core.views import timestamp
-from meshq.ports import Exchange
-from meshq.tasks import Tasks
+from meshq.tasks import Tasks, happens
 
 log = logging.getLogger(__name__)
-PATH = "/v1/overview"
 KEEP = 600.0
 """Seconds that rebuilding goes on after the last request; also the length of the history."""
 MOST_VIEWERS = 200
@@ -40,12 +38,8 @@ ASKED_AT_ONCE = 20
 RECENT_MS = 3_600_000
 """A service that has not called for so long no longer counts as a caller."""
 HISTORY = ("waiting", "inRate", "outRate")
-
-
-def wants_stream(request: HttpRequest) -> bool:
-    path = request.target.partition(b"?")[0].decode("latin-1")
-    accept = header(request.headers, b"accept") or b""
-    return path == PATH and request.method == b"GET" and b"text/event-stream" in accept
+KEEP_ALIVE = 15.0
+"""Seconds of silence after which a stream sends a comment, so that proxies keep the connection open."""
 
 
 class LiveOverview:
@@ -59,7 +53,11 @@ class LiveOverview:
         self._looking = False
         self._asked_at = 0.0
         self._looked = asyncio.Event()
-        self._viewers: set[Viewer] = set()
+        self._viewers = 0
+        self._revision = 0
+        self._updated = asyncio.Event()
+        self._change = b""
+        """The encoded event that leads from the previous revision to this one."""
         self._rates = Rates()
         self._callers: dict[str, set[str]] = {}
         """Service -> `caller>topic` for each of its callers."""
@@ -89,24 +87,39 @@ class LiveOverview:
         await self._there()
         return self._whole()
 
-    async def stream(self, exchange: Exchange, access: Access) -> None:
-        await self._there()
-        watching = f"{len(self._viewers)} clients watch already"
-        if len(self._viewers) >= MOST_VIEWERS:
-            raise refuse(Code.OVERLOADED, watching)
-        if len(self._viewers) >= MOST_VIEWERS - FOR_OPERATORS and not access.is_operator(exchange.request):
-            raise refuse(Code.DENIED, f"{watching}: send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
-        viewer = Viewer(self._begin)
-        viewer.ended(lambda _: self._viewers.discard(viewer))
-        if exchange.stream(_STREAM, viewer):
-            self._viewers.add(viewer)
-        else:
-            exchange.respond(as_json(self._whole()))
+    @asynccontextmanager
+    async def watch(self, *, is_operator: bool) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Subscribe to the overview as server-sent events.
 
-    def _begin(self, viewer: Viewer) -> None:
-        if self._overview:  # otherwise its stream ends
-            self._encoded = self._encoded or b"retry: 2000\n" + event("overview", self._whole())
-            viewer.write(self._encoded)
+        Raises:
+            Refused: Too many clients are subscribed, or there is no overview.
+        """
+        await self._there()
+        watching = f"{self._viewers} clients watch already"
+        if self._viewers >= MOST_VIEWERS:
+            raise refuse(Code.OVERLOADED, watching)
+        if self._viewers >= MOST_VIEWERS - FOR_OPERATORS and not is_operator:
+            raise refuse(Code.DENIED, f"{watching}: send the operators' token (MESHQ_API_TOKEN) in Meshq-Token")
+        self._viewers += 1
+        try:
+            yield self._events()
+        finally:
+            self._viewers -= 1
+
+    async def _events(self) -> AsyncIterator[bytes]:
+        """Nothing is queued for a slow client: if it has missed a change, it gets the whole overview again."""
+        sent: int | None = None
+        while self._overview:
+            if sent == self._revision:
+                if not await happens(self._updated, KEEP_ALIVE):
+                    yield format_sse_event(comment="ping")
+                continue
+            has_previous, sent = sent == self._revision - 1, self._revision
+            if has_previous:
+                yield self._change
+            else:
+                self._encoded = self._encoded or _event("overview", self._whole(), retry=2000)
+                yield self._encoded
 
     def _whole(self) -> dict[str, Any]:
         series = {
@@ -137,7 +150,7 @@ class LiveOverview:
                     self._tell(await self._made())
                 except Exception:
                     log.exception("the overview of the mesh failed; the next try is in %g s", self._every)
-                    self._forget()
+                    self.end_streams()
                 self._looked.set()
                 if self._viewers:
                     self._asked_at = clock()
@@ -145,11 +158,16 @@ class LiveOverview:
         finally:
             self._looking = False
 
-    def _forget(self) -> None:
-        """Disconnects the viewers, so that none mistakes an old overview for the present one."""
-        self._overview, self._encoded = {}, b""
-        for viewer in tuple(self._viewers):
-            viewer.drain()
+    def end_streams(self) -> None:
+        """Discard the overview and end all streams, so that no client mistakes an old overview for the current one."""
+        self._overview = {}
+        self._notify()
+
+    def _notify(self) -> None:
+        self._revision += 1
+        self._encoded = b""
+        self._updated.set()
+        self._updated = asyncio.Event()
 
     async def _made(self) -> Overview:
         mesh, rows, fault = self._mesh, [], ""
@@ -207,13 +225,10 @@ class LiveOverview:
         self._overview, self._at_ms = made, self._mesh.clock.mesh_ms()
         figures = {name: tuple(topic[key] for key in HISTORY) for name, topic in made["topics"].items()}
         self._history.append((self._at_ms, figures))
-        self._encoded = b""
         if self._viewers:
-            encoded = event("change", {"at": self._at_ms, "changes": changes})
-            for viewer in tuple(self._viewers):
-                viewer.tell(encoded)
+            self._change = _event("change", {"at": self._at_ms, "changes": changes})
+        self._notify()
 
 
-_STREAM = HttpResponse(
-    200, [(b"Content-Type", b"text/event-stream"), (b"Cache-Control", b"no-store"), (b"X-Accel-Buffering", b"no")]
-)
+def _event(name: str, data: Any, retry: int | None = None) -> bytes:
+    return format_sse_event(event=name, data_str=json.dumps(data, ensure_ascii=False), retry=retry)

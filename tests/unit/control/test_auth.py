@@ -1,11 +1,16 @@
 """Who may ask a control API what: on loopback, beyond it, with and without the operators' token."""
 
+import re
+
 import pytest
+from fastapi import APIRouter
+from fastapi.routing import APIRoute, iter_route_contexts
 
 from meshq.control.access import Access
+from meshq.control.api import application
 from meshq.control.tokens import Tokens, parse_secrets
-from meshq.core.errors import Refused
 from meshq.core.http import HttpRequest
+from meshq.web import permission_of
 from tests.support.control import (
     SECRET,
     register,
@@ -203,39 +208,75 @@ async def test_with_a_readers_token_looking_needs_it_and_it_changes_nothing(harn
         assert (await harness.control(f"GET {path}", csrf=False)).status == 200
 
 
-def is_allowed(access: Access, operation: str, headers: dict[str, str]) -> bool:
-    method, target = operation.encode().split()
-    try:
-        access.check(HttpRequest(method, target, [(k.encode(), v.encode()) for k, v in headers.items()], None))
-    except Refused:
-        return False
-    return True
-
-
-@pytest.mark.parametrize(
-    "path",
-    ["dead/orders.v1/drop", "logs/paid", "routes/orders", "instances/a/pause", "retire/a@1", "subscriptions/a/b", "gc"],
+PATH_PARAMETER = re.compile(r"\{[^}]+\}")
+OPERATIONS = sorted(
+    f"{method} {PATH_PARAMETER.sub('orders', route.path)}"
+    for route in iter_route_contexts(application.app.routes)
+    for method in route.methods or ["BREW"]
 )
-def test_change_on_loopback_needs_the_csrf_header(path: str) -> None:
-    for method in ("POST", "DELETE"):
-        attempts = [{"Meshq-Api": "1"}, {}, {"Meshq-Api": "0"}, {"Content-Type": "application/json"}]
-        allowed = [is_allowed(Access("mesh"), f"{method} /v1/{path}", headers) for headers in attempts]
-        assert allowed == [True, False, False, False]
+OF_MESSAGES = ("call", "dead", "tap", "trace")
+PUBLIC = {"GET /", "GET /dashboard/orders", "GET /openapi.json"}
+
+
+async def test_every_route_except_the_public_ones_is_denied_without_a_token(harness: Harness) -> None:
+    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
+    harness.control_options["tokens"] = Tokens("shop", [SECRET])
+    # An invalid body shows that authorisation comes first.
+    assert {each for each in OPERATIONS if (await harness.control(each, body=b"{")).status != 403} == PUBLIC
+
+
+async def test_read_token_allows_only_get_and_no_access_to_messages(harness: Harness) -> None:
+    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
+    for operation in OPERATIONS:
+        if not operation.startswith("GET ") or operation.startswith(tuple(f"GET /v1/{name}" for name in OF_MESSAGES)):
+            assert (await harness.control(operation, headers={"Meshq-Token": "readers"})).status == 403, operation
+
+
+def test_every_route_declares_a_permission() -> None:
+    """A mount or a plain Starlette route runs no dependencies, so it would also escape the default denial."""
+    for route in iter_route_contexts(application.app.routes):
+        assert isinstance(route.original_route, APIRoute), route.path
+        assert permission_of(route) is not None, route.path
+
+
+async def test_route_without_a_permission_is_denied(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def forgotten() -> None:
+        raise AssertionError("the endpoint was called")
+
+    router, app = APIRouter(), application.build_app()
+    router.get("/v1/in-router")(forgotten)
+    app.include_router(router)
+    app.get("/v1/in-app")(forgotten)
+    monkeypatch.setattr(application, "app", app)
+    for path in ("/v1/in-router", "/v1/in-app"):
+        assert (await harness.control(f"GET {path}")).json()["code"] == "denied"
+
+
+async def test_every_change_on_loopback_needs_the_csrf_header(harness: Harness) -> None:
+    for operation in OPERATIONS:
+        if not operation.startswith("GET ") and not re.search("/v1/(call|publish|services)/", operation):
+            for headers in ({}, {"Meshq-Api": "0"}, {"Content-Type": "text/plain"}):
+                assert (await harness.control(operation, headers=headers, csrf=False)).status == 403, operation
+            assert (await harness.control(operation)).status != 403, operation
+    assert (await harness.control("POST /v1/gc", json={"queues": []}, csrf=False)).status == 403
 
 
 @pytest.mark.parametrize(
-    ("access", "operation", "headers"),
+    ("access", "operation", "headers", "status"),
     [
-        (BEYOND, "GET /v1/trace/m1", {}),
-        (BEYOND, "GET http://localhost/v1/dead", {}),
-        (BEYOND, "GET /v1/services", {"Origin": "ftp://control.shop"}),
-        (Access("mesh", read_token="readers"), "GET /v1/services", {}),
-        (Access("mesh", read_token="readers"), "GET /v1/services/orders/instances/a", {}),
-        (Access("mesh", read_token="readers"), "POST /v1/services", {}),
+        (BEYOND, "GET /v1/trace/m1", {}, 403),
+        (BEYOND, "GET /v1/%64ead", {}, 404),
+        (BEYOND, "GET http://localhost/v1/dead", {}, 421),
+        (BEYOND, "GET /v1/services", {"Origin": "ftp://control.shop"}, 403),
+        (Access("mesh", read_token="readers"), "POST /v1/services", {}, 403),
+        (Access("mesh", read_token="readers"), "GET /v1/nothing", {}, 403),
     ],
 )
-def test_request_is_denied(access: Access, operation: str, headers: dict[str, str]) -> None:
-    assert not is_allowed(access, operation, headers)
+async def test_request_is_rejected(
+    harness: Harness, access: Access, operation: str, headers: dict[str, str], status: int
+) -> None:
+    harness.control_options["access"] = access
+    assert (await harness.control(operation, headers=headers, csrf=False)).status == status
 
 
 def test_everybody_is_an_operator_only_without_an_operator_token() -> None:

@@ -59,13 +59,13 @@ async def test_drain(harness: Harness) -> None:
             PAUSE,
             {"for": "soon", "reason": "a\nb"},
             400,
-            "reason: give a line of at most 200 characters; for: 'soon'",
+            "reason: give one line of printable text; for: 'soon'",
         ),
-        ("POST", PAUSE, {"for": 0}, 400, "for: give a time above 0"),
+        ("POST", PAUSE, {"for": 0}, 400, "for: 0 is not between 1ms and 366d"),
         ("POST", PAUSE, {"for": -1}, 400, "for: '-1.000s' is not a duration"),
-        ("POST", PAUSE, {"fro": "5m"}, 400, "unknown: fro; there is for and reason"),
-        ("POST", PAUSE, [1], 400, "the body is not an object with for and reason"),
-        ("POST", "/v1/instances/host-a/restart", {}, 404, "here are /v1/instances/<id>, and /pause"),
+        ("POST", PAUSE, {"fro": "5m"}, 400, "fro: no such key"),
+        ("POST", PAUSE, [1], 400, "body: give a map"),
+        ("POST", "/v1/instances/host-a/restart", {}, 404, "no such path; this API has /v1/"),
         ("GET", "/v1/instances/nobody", None, 404, "there is no instance 'nobody'"),
         ("GET", "/v1/services/orders/instances/nobody", None, 404, "there is no instance 'nobody' of orders"),
         ("GET", "/v1/services?index=x", None, 400, "index: 'x' is not a number"),
@@ -167,9 +167,12 @@ async def test_a_read_waits_for_a_change(harness: Harness, path: str) -> None:
     assert behind.headers.get("Meshq-Index", "") != index, "who is behind does not wait"
 
 
-async def test_who_hangs_up_waits_no_more(harness: Harness) -> None:
+async def test_disconnect_ends_a_blocking_query(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.control.pictures.MAX_WAITING", 1)
     index = (await harness.control("GET /v1/services")).headers.get("Meshq-Index", "")
     waiting = harness.spawn(harness.control(f"GET /v1/services?index={index}&wait=10m"))
     await harness.settle()
+    assert (await harness.control(f"GET /v1/services?index={index}&wait=1ms")).status == 429
     waiting.cancel()
-    await harness.control(f"GET /v1/services?index={index}&wait=1ms")  # that it was not harmed
+    await harness.settle()
+    assert (await harness.control(f"GET /v1/services?index={index}&wait=1ms")).status == 200

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from meshq.control.access import Access
+from meshq.control.app import mesh_on
 from meshq.control.overview import live, problems
 from meshq.control.overview.rates import Flow, Rates, Throughput
 from meshq.control.overview.state import changes, overview, topics
-from meshq.control.overview.viewer import Viewer
 from meshq.core import topology
 from meshq.core.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
@@ -246,7 +246,7 @@ async def test_a_watcher_gets_everything_once_and_then_what_changes(harness: Har
         # As nginx asks unless it is told otherwise.
         peer.send(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
         _, fields = await peer.head()
-        assert dict(fields)[b"Content-Type"] == b"text/event-stream"
+        assert dict(fields)[b"content-type"] == b"text/event-stream"
 
         async def told() -> tuple[str, Any]:
             said = (await within(peer.reader.readuntil(b"\n\n"))).decode()
@@ -299,33 +299,15 @@ async def test_a_look_that_fails_ends_the_streams_and_the_next_one_is_taken(
     harness.exceptions.clear()
 
 
-class _Wire:
-    """A transport that keeps what is written."""
-
-    def __init__(self) -> None:
-        self.written: list[bytes] = []
-
-    def write(self, data: bytes) -> None:
-        self.written.append(data)
-
-
-async def _read_slowly() -> list[bytes]:
-    wire = _Wire()
-    viewer = Viewer(lambda viewer: viewer.write(b"everything"))
-    viewer.connection_made(wire)  # type: ignore[arg-type]
-    viewer.pause_writing()
-    viewer.resume_writing()
-    viewer.tell(b"first")
-    viewer.pause_writing()
-    for _ in range(2):
-        viewer.tell(b"never")
-    viewer.resume_writing()
-    viewer.tell(b"second")
-    return wire.written
-
-
-def test_who_reads_too_slowly_for_changes_gets_everything_again() -> None:
-    assert asyncio.run(_read_slowly()) == [b"everything", b"first", b"everything", b"second"]
+async def test_slow_client_gets_the_whole_overview_instead_of_missed_changes(harness: Harness) -> None:
+    mesh = mesh_on(None, harness.connect_registry(), None, harness.clock)
+    overview = live.LiveOverview(mesh, dict, 5)
+    async with overview.watch(is_operator=True) as events:
+        received = [await anext(events), await anext(events)]
+        await asyncio.sleep(12)
+        received += [await anext(events), await anext(events)]
+    await overview.close()
+    assert [event.split()[1] for event in received] == [b"overview", b"change", b"overview", b"change"]
 
 
 async def test_clients_without_the_operators_token_leave_places_to_operators(
@@ -346,3 +328,6 @@ async def test_clients_without_the_operators_token_leave_places_to_operators(
         assert await watch(first) == b"200"
         assert await watch(second) == b"403"
         assert await watch(operator, b"Meshq-Token: operators\r\n") == b"200"
+    await harness.settle()
+    async with connected(await harness.control_port()) as later:
+        assert await watch(later) == b"200"

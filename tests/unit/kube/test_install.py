@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 
 from meshq import __version__
 from meshq.cli.main import app
-from meshq.control.access import Need, need
-from meshq.core.http import HttpRequest
+from meshq.control.access import Access
 from meshq.gateway.kube.services import PORTS
 from meshq.kube.install import CHART, manifests
 from tests.support.documents import code_blocks
+from tests.support.harness import Harness
 from tests.support.servers.rabbitmq import BROKER_CONFIG
 
 BROUGHT_ALONG = {"rabbitmq": {"create": True}, "redis": {"create": True}}
@@ -166,11 +166,11 @@ def gateway(**values: Any) -> dict[str, Any]:
     return {each["kind"]: each for each in found if each and each["metadata"]["name"] == "meshq-gateway"}
 
 
-def test_probes_of_the_control_api_need_no_token() -> None:
+async def test_probes_of_the_control_api_need_no_token(harness: Harness) -> None:
+    harness.control_options["access"] = Access("mesh", operator_token="operators", read_token="readers")
     control = container("meshq-control", secret="own")
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
-        path = control[probe]["httpGet"]["path"]
-        assert need(HttpRequest(b"GET", path.encode(), [], None)) is Need.NOTHING
+        assert (await harness.control(f"GET {control[probe]['httpGet']['path']}")).status == 200
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""The control API's HTTP layer: FastAPI routers, their models, and authorisation."""

@@ -1,0 +1,45 @@
+"""The permissions that a router can require. control/access.py has the rules."""
+
+from collections.abc import Callable
+
+from fastapi.requests import HTTPConnection
+from fastapi.security import APIKeyHeader
+
+from meshq.control.api.context import context_of, raw_request
+from meshq.control.api.parameters import check_service_name
+
+
+class Permission(APIKeyHeader):
+    """A dependency that raises Refused unless the request is authorised. It is also an OpenAPI security scheme."""
+
+    def __init__(self, scheme: str, description: str, check: Callable[[HTTPConnection], None]) -> None:
+        super().__init__(name="Meshq-Token", scheme_name=scheme, description=description)
+        self._check = check
+
+    async def __call__(self, request: HTTPConnection) -> None:
+        self._check(request)
+
+
+def _check_read(request: HTTPConnection) -> None:
+    context_of(request).access.check_reader(raw_request(request))
+
+
+def _check_operate(request: HTTPConnection) -> None:
+    context_of(request).access.check_operator(raw_request(request))
+
+
+def _check_change(request: HTTPConnection) -> None:
+    context_of(request).access.check_change(raw_request(request))
+    request.state.is_audited = True
+
+
+def _check_register(request: HTTPConnection) -> None:
+    context = context_of(request)
+    service = check_service_name(request.path_params["service"])
+    context.access.check_registration(raw_request(request), context.tokens, service)
+
+
+read = Permission("reader", "MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN. Required if the former is set.", _check_read)
+operate = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_operate)
+change = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_change)
+register = Permission("service", "The output of `meshq control token SERVICE`.", _check_register)

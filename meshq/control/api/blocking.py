@@ -1,0 +1,53 @@
+"""Blocking queries: a request with the `Meshq-Index` of an earlier response waits until the registry has changed."""
+
+import asyncio
+from typing import Annotated
+
+from fastapi import Depends, Query, Request, Response
+from starlette.requests import ClientDisconnect
+
+from meshq.control.api.context import Mesh
+from meshq.control.api.parameters import DurationMs, number
+from meshq.core.instances import Snapshot
+from meshq.core.views import LONGEST_WAIT
+
+DEFAULT_WAIT_MS = 30_000
+
+
+async def _snapshot(
+    request: Request,
+    response: Response,
+    mesh: Mesh,
+    index: Annotated[
+        int | None,
+        number(-1, 10**18 - 1),
+        Query(description="The `Meshq-Index` of an earlier response. The request waits until the index has changed."),
+    ] = None,
+    wait: Annotated[DurationMs, Query(description="The longest time to wait. Default: 30s. Capped at 10m.")] = None,
+) -> Snapshot:
+    if index is None:
+        snapshot = await mesh.pictures.now()
+    else:
+        seconds = min((DEFAULT_WAIT_MS if wait is None else wait) / 1000, LONGEST_WAIT)
+        # The number of waiting requests is limited, so a client that disconnects must give up its place.
+        changed = asyncio.ensure_future(mesh.pictures.after(index, seconds))
+        disconnected = asyncio.ensure_future(_wait_for_disconnect(request))
+        try:
+            done, _ = await asyncio.wait([changed, disconnected], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            changed.cancel()
+            disconnected.cancel()
+        if changed not in done:
+            raise ClientDisconnect
+        snapshot = changed.result()
+    response.headers["Meshq-Index"] = str(snapshot.revision)
+    response.headers["Meshq-Stale"] = "true" if snapshot.stale else "false"
+    return snapshot
+
+
+async def _wait_for_disconnect(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+WatchedSnapshot = Annotated[Snapshot, Depends(_snapshot)]

@@ -1,0 +1,82 @@
+"""Endpoints that send and observe messages.
+
+Calls and events are forwarded as the client sent them, so these endpoints use the raw request and no models."""
+
+from typing import Annotated, Any
+
+from fastapi import Query, Request, Response
+from pydantic import BaseModel, Field
+
+from meshq.control.api import models
+from meshq.control.api.context import Mesh, raw_request
+from meshq.control.api.parameters import ADDRESS, EVENT, DurationMs, Flag, text
+from meshq.control.api.routers import errors, operators
+from meshq.core.call import split_path
+from meshq.web import to_response
+
+_ID = "[A-Za-z0-9_-]{1,64}"
+
+
+def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
+    schema = {"type": "string", "pattern": f"^(?:{pattern})$", "examples": [example]}
+    return {"name": name, "in": "path", "required": True, "schema": schema}
+
+
+async def call(request: Request, mesh: Mesh) -> Response:
+    """Call a service as the operator, as through a sidecar. Any method is allowed."""
+    raw = raw_request(request)
+    return to_response(await mesh.call(raw, *split_path(raw.target)), is_head=raw.method == b"HEAD")
+
+
+# An empty list matches every method, which OpenAPI cannot express, so the routes after it only document this one.
+operators.add_api_route("/v1/call/{target:path}", call, methods=[], operation_id="call", include_in_schema=False)
+for _method in ("get", "post", "put", "patch", "delete"):
+    operators.add_api_route(
+        "/v1/call/{to}/{path}",
+        call,
+        methods=[_method],
+        operation_id=f"call_{_method}",
+        response_class=Response,
+        responses={"default": {"description": "The app's own response, or an error of the mesh."}},
+        openapi_extra={"parameters": [_path_parameter("to", ADDRESS, "orders@2"), _path_parameter("path", ".*", "a")]},
+    )
+
+
+@operators.post(
+    "/v1/publish/{event:path}",
+    status_code=202,
+    response_model=models.Published,
+    responses=errors(429, 504),
+    openapi_extra={
+        "parameters": [_path_parameter("event", EVENT, "payments.settled@1")],
+        "requestBody": {"content": {"*/*": {"schema": {}}}},
+    },
+)
+async def publish(request: Request, mesh: Mesh) -> Response:
+    """Publish an event or a batch of events, as through a sidecar."""
+    return to_response(await mesh.publish(raw_request(request)))
+
+
+@operators.get("/v1/trace/{message}", response_model=models.Trace, responses=errors(404))
+async def trace_message(message: Annotated[str, text(_ID)], mesh: Mesh) -> Any:
+    """Return the history of one message, as far as the sidecars still have it."""
+    return await mesh.traces.find(message)
+
+
+class TapQuery(BaseModel):
+    tap: Annotated[str, text(_ID)] = Field(description="A name of the client's choice.")
+    of: Annotated[str, text(f"|{ADDRESS}|(?=[^@]*\\.){EVENT}")] = Field(
+        "", description="Only this service or event: `orders@2`, `payments.settled`."
+    )
+    status: Annotated[str, text(r"[\x00-\x7f]{0,40}")] = Field(
+        "", description="Only this status or mesh error: `404`, `5xx`, `timeout`."
+    )
+    slow: DurationMs = Field(None, description="Only messages that took at least this long.")
+    failed: Flag = Field(False, description="Only messages with a status of 400 or more, or without a response.")
+    payload: Flag = Field(False, description="Include headers and bodies, with credentials redacted.")
+
+
+@operators.get("/v1/tap", response_model=models.TappedMessages)
+async def poll_tap(_: Annotated[TapQuery, Query()], request: Request, mesh: Mesh) -> Any:
+    """Return the messages since the last request with the same `tap`. A tap ends when it is no longer polled."""
+    return await mesh.taps.next(request.query_params)  # the sidecars parse the same query

@@ -1,0 +1,81 @@
+"""One router for each permission. An endpoint declares its permission by the router that it is added to."""
+
+from collections.abc import Callable, Coroutine
+from typing import Any
+from urllib.parse import unquote
+
+from fastapi import APIRouter, Depends, Request, Response
+from fastapi.routing import APIRoute
+
+from meshq.control import bodies
+from meshq.control.api import auth
+from meshq.control.api.context import raw_request
+from meshq.web import allow_anonymous, deny_by_default, permission_of
+
+YAML_BODY: dict[str, Any] = {"requestBody": {"content": {"application/yaml": {}}}}
+"""The `openapi_extra` of a route that also accepts YAML."""
+_PROBLEM = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
+_ERRORS = {
+    400: "The request is invalid.",
+    403: "The request lacks a token or the CSRF header, or comes from another website.",
+    404: "The object does not exist.",
+    409: "The current state of the mesh prevents the request.",
+    413: "The body is too large.",
+    421: "The Host header does not name this server.",
+    429: "A limit is reached. Retry later.",
+    500: "An internal error.",
+    503: "The broker or the registry is unavailable.",
+    504: "The deadline has passed.",
+}
+
+
+def errors(*statuses: int) -> dict[int | str, dict[str, Any]]:
+    """Return the OpenAPI `responses` for problem+json errors."""
+    return {status: {"description": _ERRORS[status], "content": _PROBLEM} for status in statuses}
+
+
+class _ParsedRequest(Request):
+    """Gives FastAPI a body that is already parsed. FastAPI itself parses only bodies that are labelled as JSON."""
+
+    def __init__(self, request: Request, document: Any) -> None:
+        headers = [(b"content-type", b"application/json"), *request.headers.raw]
+        super().__init__({**request.scope, "headers": headers}, request.receive)
+        self._document = document
+
+    async def body(self) -> bytes:
+        return b"{}"  # FastAPI calls `json` only if the body is not empty
+
+    async def json(self) -> Any:
+        return self._document
+
+
+class _Route(APIRoute):
+    """Decodes path parameters, and accepts YAML and unlabelled JSON, such as that of `curl -d`."""
+
+    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+        handle = super().get_route_handler()
+
+        async def handle_decoded(request: Request) -> Response:
+            request.scope["path_params"] = {name: unquote(value) for name, value in request.path_params.items()}
+            raw = raw_request(request)
+            if self.body_field is None:
+                return await handle(request)
+            # FastAPI parses a body before it runs dependencies, and parsing YAML is too costly to do for anyone.
+            await (permission_of(self) or deny_by_default)(request)
+            document = bodies.parse_json_or_yaml(raw) if self.openapi_extra == YAML_BODY else bodies.parse_json(raw)
+            return await handle(_ParsedRequest(request, document))
+
+        return handle_decoded
+
+
+def _router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
+    responses = errors(400, 403, 413, 421, 500, *statuses)
+    return APIRouter(dependencies=[Depends(permission)], responses=responses, route_class=_Route)
+
+
+public = _router(allow_anonymous)
+readers = _router(auth.read, 503)
+operators = _router(auth.operate, 503)
+"""For sending and reading messages."""
+changes = _router(auth.change, 503)
+registrations = _router(auth.register, 503)

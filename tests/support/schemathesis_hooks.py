@@ -1,0 +1,47 @@
+"""Hooks for tests/e2e/cli/test_control_schema.py, which schemathesis loads in its own process."""
+
+import re
+from typing import Any
+
+import schemathesis
+from schemathesis.openapi.checks import RejectedPositiveData
+
+from meshq.control.api.parameters import DURATION
+from meshq.control.tokens import Tokens
+from tests.support.control import SECRET
+
+RULES_BEYOND_JSON_SCHEMA = [
+    # Relations between values.
+    "is another service than",
+    "is above max",
+    "comes before since",
+    "there is nothing to copy",
+    "is listed twice",
+    "two endpoints are called",
+    # Limits on the value of a text, or on its size in bytes.
+    r"[smhd]\s* is not between",
+    "a part of the version is too large",
+    "^'[ -~]{100}' is not a version selector",
+    "at most 64 names and 4096 bytes",
+    "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",
+    # Unicode categories.
+    "printable",
+    # The state of the mesh.
+    "several services have an instance",
+]
+"""Errors for requests that match the schema. JSON Schema cannot express these rules."""
+
+
+@schemathesis.hook
+def before_call(_: Any, case: schemathesis.Case, __: Any) -> None:
+    if "Meshq-Token" in case.headers:
+        case.headers["Meshq-Token"] = Tokens("shop", [SECRET]).make(str(case.path_parameters.get("service")))
+    if "index" in case.query and re.fullmatch(DURATION["pattern"], str(case.query.get("wait", "1s"))):
+        case.query["wait"] = "1ms"  # a blocking query would otherwise wait for up to ten minutes
+
+
+@schemathesis.hook
+def filter_failure(_: Any, failure: Any, __: Any, response: schemathesis.Response) -> bool:
+    if not isinstance(failure, RejectedPositiveData):
+        return True
+    return not re.search("|".join(RULES_BEYOND_JSON_SCHEMA), response.json()["detail"])
