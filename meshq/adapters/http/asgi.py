@@ -8,7 +8,6 @@ import asyncio
 import logging
 import ssl
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import h11
@@ -25,7 +24,6 @@ from meshq.adapters.http.server import Server
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST, HttpRequest, HttpResponse
 from meshq.core.sizes import Held
-from meshq.tasks import settle
 
 __all__ = ["AsgiServer", "Limits"]
 
@@ -116,6 +114,8 @@ class _Connection(H11Protocol, HttpConnection):
         self._progress: object = None
         self._progress_at = server.now()
         self._unsent: Held | None = None
+        self._resume = asyncio.Event()
+        """Wakes a request that waits for memory."""
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -125,6 +125,7 @@ class _Connection(H11Protocol, HttpConnection):
         super().connection_lost(exc)
         self._unset_keepalive_if_required()  # after a reset, uvicorn leaves this timer running
         self._unsent = None
+        self._resume.set()
         self._owner.lost(self)
 
     def send_400_response(self, msg: str) -> None:
@@ -199,9 +200,11 @@ class _Connection(H11Protocol, HttpConnection):
     async def _reserve(self, size: int) -> Held:
         bodies = self._owner.bodies
         while not bodies.has_room(size):
-            freed: asyncio.Future[None] = self.loop.create_future()
-            bodies.wait(size, partial(settle, freed, None))
-            await freed
+            if self.transport.is_closing():  # otherwise closed connections could leave any number of bodies behind
+                raise ClientDisconnect
+            self._resume.clear()
+            bodies.wait(size, self._resume.set)
+            await self._resume.wait()
         return Held(bodies, size, "")
 
     def sweep(self, now: float) -> None:

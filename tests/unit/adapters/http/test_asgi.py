@@ -121,6 +121,20 @@ async def test_large_bodies_wait_for_memory(harness: Harness) -> None:
         assert asyncio.get_running_loop().time() - start >= 20
 
 
+async def test_body_that_waits_for_memory_is_dropped_when_its_client_disconnects(harness: Harness) -> None:
+    request = PUT.replace(b"/items", b"/items?sleep=10") + b"Content-Length: 300000\r\n\r\n" + bytes(300_000)
+    async with serving() as (_, port), connected(port) as first:
+        first.send(request)
+        await harness.settle()
+        tasks = asyncio.all_tasks()
+        async with connected(port) as second:
+            second.send(request)
+            await harness.settle()
+            second.reset()
+        await harness.settle()
+        assert asyncio.all_tasks() == tasks
+
+
 async def test_close_finishes_short_requests_and_cancels_long_ones(harness: Harness) -> None:
     async with serving() as (server, port), connected(port) as short, connected(port) as long:
         short.send(GET.replace(b"/items", b"/items?sleep=2"))
