@@ -209,7 +209,8 @@ def _place(step: Step) -> tuple[bool, int, int]:
 
 
 def _shown(step: Step, ident: str) -> dict[str, Any]:
-    said: dict[str, Any] = {"at": timestamp(step["at"]), "seconds": step.get("seconds"), "step": step["step"]}
+    seconds = step["seconds"] if has_fields(step, {"seconds": _FIGURE}) else None
+    said: dict[str, Any] = {"at": timestamp(step["at"]), "seconds": seconds, "step": step["step"]}
     more: dict[str, Any] = {name: step[name] for name in ("topic", "attempt", "code", "then") if name in step}
     return {**said, "by": step["by"] or None, **more, "text": _text(step, ident)}
 

@@ -56,6 +56,7 @@ OWNERS = {
     "hpack": ("meshq.adapters.http.http2_session",),
     "hyperframe": ("meshq.adapters.http.http2_session",),
     "h11": ("meshq.adapters.http.asgi",),
+    "fastapi": ("meshq.web", "meshq.control", "meshq.scaling", "meshq.kube.webhook", "meshq.sdk", "meshq.testing"),
     "uvicorn": ("meshq.adapters.http.asgi",),
     "opentelemetry": ("meshq.adapters.tracing",),
     "yaml": ("meshq.kube.manifest",),

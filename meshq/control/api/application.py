@@ -44,10 +44,10 @@ logger = logging.getLogger(__name__)
 MAX_LOGGED_BODY = 300
 DESCRIPTION = """The API behind the `meshq` command and the dashboard.
 
-If `MESHQ_API_TOKEN` is not set, changes are accepted only on loopback, and need the header `Meshq-Api: 1` unless they are
-a PUT of JSON or YAML. Every GET route also serves HEAD. An unknown number is null, never 0. Responses about services,
-instances and routes have the headers `Meshq-Index`, for blocking queries, and `Meshq-Stale`, which is `true` while the
-registry is unavailable."""
+If `MESHQ_API_TOKEN` is not set, changes are accepted only on loopback, and need the header `Meshq-Api: 1` unless they
+are a PUT of JSON or YAML. Every GET route also serves HEAD. An unknown number is null, never 0. Responses about
+services, instances and routes have the headers `Meshq-Index`, for blocking queries, and `Meshq-Stale`, which is `true`
+while the registry is unavailable."""
 
 _ERRORS: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     NotThere: lambda error: problem(404, "Not found", str(error)),

@@ -77,7 +77,7 @@ class LetterQueryWithTopic(LetterQuery):
 
 
 class Selection(StrictModel):
-    """Selects dead letters. One of `ids`, `reason`, `since` and `all` is required, so that an omission drops nothing."""
+    """One of `ids`, `reason`, `since` and `all` is required, so that an omission drops nothing."""
 
     model_config = ConfigDict(
         json_schema_extra={

@@ -1,4 +1,4 @@
-"""The control API's OpenAPI document, errors and paging. tests/e2e/cli/test_control_schema.py fuzzes the API against it."""
+"""The control API's OpenAPI document, errors and paging. See also tests/e2e/cli/test_control_schema.py."""
 
 import re
 

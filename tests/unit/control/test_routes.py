@@ -64,6 +64,10 @@ async def test_a_policy_in_yaml(harness: Harness, kind: str) -> None:
         (b"a: [", "application/yaml", ["neither JSON nor YAML in line"]),
         (b"a: &x 1\nb: *x\n", "application/yaml", ["alias"]),
         (b"[1]", "application/json", ["give a map"]),
+        (b"null", "application/json", ["give a map"]),
+        (b"", "application/yaml", ["give a map"]),
+        (b"2027-01-31", "application/yaml", ["give a map"]),
+        (b"scale: !!set {a}", "application/yaml", ["give a map"]),
         (
             b'{"weights": {"x": 1}, "whenAbsent": "never", "bogus": 1}',
             "application/json",
