@@ -27,6 +27,7 @@ from meshq.core.units import show_duration_ms
 from meshq.dev import meshfile
 from meshq.dev.sidecars import FOR_ALL_SIDECARS
 from meshq.settings import rules
+from meshq.settings.servers import ServerSettings
 from meshq.settings.values import Settings
 from scripts.docs.variables import OTHERS
 
@@ -147,6 +148,8 @@ def readers() -> dict[str, list[str]]:
     found: dict[str, set[str]] = defaultdict(set)
     for name in Settings.__dataclass_fields__:
         found[f"MESHQ_{name.upper()}"].add("sidecar")
+    for name in ServerSettings.__dataclass_fields__:
+        found[f"MESHQ_{name.upper()}"].update(("control",) if name == "api_token" else ("control", "signals"))
     for source in sorted((ROOT / "meshq").rglob("*.py")):
         place = source.relative_to(ROOT).as_posix()
         programs = next((programs for prefix, programs in READERS.items() if place.startswith(prefix)), ())

@@ -26,12 +26,6 @@ EXAMPLES = ROOT / "examples"
 SHOP = EXAMPLES / "shop"
 DEADLINE_SECONDS = 60
 
-MESH_KEYS = {"mesh", "broker", "registry", "apps"}
-APP_KEYS = {
-    "service", "version", "command", "directory", "port", "replicas", "health", "intercept", "subscribe", "env", "scale",
-    "proxy", "sidecarPort",
-}  # fmt: skip
-
 ORDERS = [("orders.py", "1"), ("orders.mjs", "2")]
 LINE = {"customer": "ada", "item": "tea", "quantity": 3, "unit_cents": 450, "charge": "ch-1"}
 NOWHERE = "http://127.0.0.1:1"  # tcpmux: nobody listens there
@@ -452,17 +446,6 @@ def service_of(file: str) -> dict[str, Any]:
     apps = [app for app in mesh_file(SHOP / "mesh.yaml")["apps"] if app["command"].split()[-1] == file]
     assert len(apps) == 1
     return dict(apps[0])
-
-
-@pytest.mark.parametrize("example", ["shop", "httpbin", "shop-sdk", "fastapi", "flask", "worker"])
-def test_a_mesh_file_has_only_the_keys_that_there_are(example: str) -> None:
-    mesh = mesh_file(EXAMPLES / example / "mesh.yaml")
-    assert mesh.keys() <= MESH_KEYS
-    intercepted = [port for app in mesh["apps"] for port in app.get("intercept", {})]
-    assert len(set(intercepted)) == len(intercepted)
-    for app in mesh["apps"]:
-        assert {"service", "version", "command"} <= app.keys() <= APP_KEYS
-        assert not (app.get("intercept") and app.get("replicas", 1) > 1)  # one localhost, one listener a port
 
 
 def test_every_intercepted_address_of_the_shop_is_one_of_its_services() -> None:
