@@ -24,7 +24,8 @@ _FRAMING = frozenset({b"content-length", b"transfer-encoding"})
 
 def is_wsgi(app: Callable[..., Any]) -> bool:
     """Return whether `app` takes WSGI's two arguments instead of ASGI's three."""
-    return len(inspect.signature(app).parameters) == 2
+    parameters = inspect.signature(app).parameters.values()
+    return len(parameters) == 2 and all(each.kind is not each.VAR_POSITIONAL for each in parameters)
 
 
 @asynccontextmanager

@@ -8,6 +8,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshq.core.http import HttpRequest
+from meshq.sdk.bodies import MAX_BODY
 from meshq.sdk.context import Context
 from meshq.sdk.current import within
 from meshq.sdk.mesh import Mesh
@@ -34,22 +35,31 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
     context = scope[CONTEXT] = Context(request_head(scope), mesh)
     from_mesh, durable = (name in context.headers for name in ("meshq-message-id", "meshq-durable"))
     held: list[Message] = []
-    status = 0
+    status = size = 0
+    started = False
 
     async def flush() -> None:
+        nonlocal started
+        started = True
         while held:
             await send(held.pop(0))
 
+    async def check(status: int) -> None:
+        if context.ended is not None and status != context.ended.status:
+            raise context.ended
+        if status < 400 and "nested" in vars(context):
+            await context.nested.settle()
+
     async def checked_send(message: Message) -> None:
-        nonlocal status
+        nonlocal status, size
         if message["type"] == "http.response.start":
-            if context.ended is not None and message["status"] != context.ended.status:
-                raise context.ended
-            if message["status"] < 400 and "nested" in vars(context):
-                await context.nested.settle()
-            status = message["status"]
+            await check(message["status"])
+            status, size = message["status"], 0
+            held.clear()  # middleware may respond to an exception that was raised after the first response
         held.append(message)
-        if not durable or status >= 400 or message.get("more_body"):
+        size += len(message.get("body", b""))
+        # Streamed responses are held too, because they are complete once Content-Length bytes have arrived.
+        if not durable or status >= 400 or (size > MAX_BODY and message.get("more_body")):
             await flush()
         if not durable and message["type"] == "http.response.body" and not message.get("more_body"):
             context.over = True  # background tasks must not inherit the caller's deadline
@@ -57,8 +67,10 @@ async def call_in_context(app: ASGIApp, mesh: Mesh, scope: Scope, receive: Recei
     try:
         with within(context), _extra_thread() if from_mesh else nullcontext():
             await app(scope, receive, checked_send)
+            if held:  # background tasks and dependency cleanup have run since the first check
+                await check(status)
     except Exception:
-        if context.ended is None or status:
+        if context.ended is None or started:
             raise
         await problem_response(context.ended)(scope, receive, send)
     else:

@@ -10,7 +10,7 @@ from hmac import compare_digest
 from typing import Annotated, Any, Literal, Self, TypeVar
 
 from fastapi import Depends, FastAPI, Request, Response
-from starlette.routing import Match
+from starlette.routing import Match, Mount
 from starlette.types import Message, Receive, Scope, Send
 
 from meshq.core.http import header
@@ -109,7 +109,7 @@ class Service(FastAPI):
 
         Raises:
             ValueError: An argument is malformed, or the name is in use.
-            TypeError: More than one parameter of the function could be the event.
+            TypeError: The function is a generator, or more than one of its parameters could be the event.
         """
         subscription_name = "" if name is None else check_name(name)
         offset = None if start is None else parse_start(start)
@@ -227,29 +227,41 @@ class Service(FastAPI):
 
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
         message: context.Context = scope[CONTEXT]
-        if scope["path"].startswith(EVENTS_PATH):
-            name = scope["path"].removeprefix(EVENTS_PATH)
+        root, separator, name = scope["path"].partition(EVENTS_PATH)
+        if is_event := bool(separator) and root in ("", scope.get("root_path")):
             if (subscription := self._find_subscription(name, message.topic)) is not None:
-                scope["path"] = subscription.path
+                scope["path"] = root + subscription.path
                 if subscription.handler.mode is Mode.BROADCAST:
                     message.instance = self._instance
-            elif name in self.subscriptions:
+            elif name in self.subscriptions and self.subscriptions[name].handler.name:
                 logger.info("skipping an event of %s, which no longer has a handler", message.topic)
                 return await Response(status_code=204)(scope, receive, send)
             else:  # a catch-all route must not acknowledge the event
-                problem = Problem("not-found", f"subscription {name} has no handler", status=404)
+                problem = Problem("not-found", f"subscription {name} has no handler for this topic", status=404)
                 return await problem_response(problem)(scope, receive, send)
         if message.message_id and message.headers.get("content-type", _FORM).startswith(_FORM):
             receive = await _detect_json(scope, receive)
+        if "meshq-durable" in message.headers:
+            send = partial(_reject_redirect, scope, send, is_event)
         return await super().__call__(scope, receive, send)
 
     def _find_subscription(self, name: str, topic: str) -> Subscription | None:
-        """An earlier release may have used this name for another event, or another name for this event."""
+        """Return the subscription for the topic, which the sidecar sets: a call to an event's path has another one.
+
+        An earlier release may have used this name for another event, or another name for this event.
+        """
         named, dotted = self.subscriptions.get(name), b"." + topic.encode()
-        # If the SDK derived the name from the event, no other event can have used it.
-        if named is not None and (not named.handler.name or not topic or named.topics.fullmatch(dotted)):
+        if named is not None and (not topic or named.topics.fullmatch(dotted)):
             return named
         return next((each for each in self.subscriptions.values() if each.topics.fullmatch(dotted)), None)
+
+
+async def _reject_redirect(scope: Scope, send: Send, is_event: bool, message: Message) -> None:
+    """Dead-letter a durable message that is redirected before its handler runs: a 3xx would acknowledge it."""
+    status = message.get("status", 0)
+    if 300 <= status < 400 and (is_event or (status in (307, 308) and isinstance(scope.get("route"), Mount | None))):
+        scope[CONTEXT].reject(f"{scope['path']} was redirected ({status}): check the trailing slash and the middleware")
+    await send(message)
 
 
 _FORM = "application/x-www-form-urlencoded"

@@ -5,13 +5,15 @@ import inspect
 import logging
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import cached_property, partial, update_wrapper
+from functools import cached_property, partial, update_wrapper, wraps
 from itertools import count
 from typing import Annotated, Any, NamedTuple
 
-from fastapi import Body, Depends, Request
+from fastapi import Body, Depends, Request, Response
+from fastapi.concurrency import run_in_threadpool
 from fastapi.routing import APIRoute
 
 from meshq.core.known_subscriptions import EVENTS_PATH
@@ -82,10 +84,25 @@ class Subscription:
 
     def endpoint(self) -> Function:
         """Return the handler as a FastAPI endpoint, in which each upgrade is a dependency of the next step."""
-        endpoint = None
-        for function in (*(upgrade.function for upgrade in self.upgrades), self.handler.function):
-            endpoint = _bind_event(function, endpoint)
-        assert endpoint is not None
+        source = None
+        for upgrade in self.upgrades:
+            source = _bind_event(upgrade.function, source)
+        function, handler = self.handler.function, _bind_event(self.handler.function, source)
+
+        @wraps(handler)
+        async def endpoint(**arguments: Any) -> Response | None:
+            is_async = inspect.iscoroutinefunction(function)
+            result = function(**arguments) if is_async else await run_in_threadpool(partial(function, **arguments))
+            while inspect.isawaitable(result):
+                result = await result
+            if isinstance(result, Response):
+                return result
+            if isinstance(result, Exception):
+                raise result
+            if callable(result) or isinstance(result, Future | Generator | AsyncGenerator):
+                raise TypeError(f"{function!r} returned {result!r} instead of handling the event")
+            return None  # nobody receives the result of an event
+
         return endpoint
 
 
@@ -97,27 +114,43 @@ def _bind_event(function: Function, source: Function | None) -> Function:
     """Return `function` with its event parameter filled by the dependency `source`, or by the body if that is None.
 
     Raises:
-        TypeError: More than one parameter could be the event.
+        TypeError: The function is a generator, or more than one parameter could be the event.
     """
-    dependant = APIRoute("/", function, response_model=None).dependant
+    if inspect.isgeneratorfunction(inner := inspect.unwrap(function)) or inspect.isasyncgenfunction(inner):
+        raise TypeError(f"{function!r} cannot handle an event, because it is a generator")
+    try:
+        signature = inspect.signature(function, eval_str=True)
+    except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
+        signature = inspect.signature(function)
+    bound = function.keywords if isinstance(function, partial) else {}
+    parameters = {name: each for name, each in signature.parameters.items() if name not in bound}
+    dependant = APIRoute("/", _with_parameters(function, parameters.values()), response_model=None).dependant
     # FastAPI takes a parameter of a scalar type from the query, but an event has no query.
-    fields = [*dependant.body_params, *(each for each in dependant.query_params if each.field_info.is_required())]
+    optional = [each for each in dependant.query_params if not each.field_info.is_required()]
+    required = [each for each in dependant.query_params if each.field_info.is_required()]
+    fields = [*dependant.body_params, *required] or optional[:1]
     if len(fields) > 1:
         names = ", ".join(each.name for each in fields)
         raise TypeError(f"{function!r}: only one of {names} can be the event; combine them in one model")
-    if not fields:
-        return function
-    name, event_type = fields[0].name, fields[0].field_info.annotation
-    source = source or (_raw_body if event_type is bytes else None)
-    if source is None and dependant.body_params:
-        return function
-    signature = inspect.signature(function, eval_str=True)
-    annotation = Annotated[event_type, Body() if source is None else Depends(source)]  # type: ignore[valid-type]
-    parameters = [each.replace(kind=each.KEYWORD_ONLY) for each in signature.parameters.values()]
-    event = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation)
-    bound: Any = update_wrapper(partial(function), function)
-    bound.__signature__ = signature.replace(parameters=[event if each.name == name else each for each in parameters])
-    return bound  # type: ignore[no-any-return]
+    for field in optional:
+        if field is not fields[0] and parameters[field.name].default is field.field_info.default:
+            del parameters[field.name]  # FastAPI would pass a deep copy of the default
+    for field in fields:
+        event_type, constraints = field.field_info.annotation, field.field_info.metadata
+        source = source or (_raw_body if event_type is bytes else None)
+        if source is not None or not dependant.body_params:
+            origin = Body() if source is None else Depends(source)
+            annotation = Annotated[event_type, *constraints, origin]  # type: ignore[valid-type]
+            default = field.default if optional and field is optional[0] and not source else inspect.Parameter.empty
+            parameters[field.name] = parameters[field.name].replace(annotation=annotation, default=default)
+    return _with_parameters(function, parameters.values())
+
+
+def _with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:
+    """Return `function` with another signature, from which FastAPI learns what to pass."""
+    wrapper: Any = update_wrapper(partial(function), function)
+    wrapper.__signature__ = inspect.Signature([each.replace(kind=each.KEYWORD_ONLY) for each in parameters])
+    return wrapper  # type: ignore[no-any-return]
 
 
 def _upgrade_paths(upgrades: Iterable[Upgrade], pattern: Pattern) -> dict[int, tuple[Upgrade, ...]]:

@@ -110,3 +110,12 @@ async def test_broken_link_cancels_only_the_handlers_of_a_service(app: FastAPI, 
         await mesh.away("orders")
         await mesh.advance(5)
     assert outcomes == [expected]
+
+
+@run
+async def test_wrapper_with_variable_arguments_is_not_taken_for_wsgi() -> None:
+    app = FastAPI()
+    app.get("/")(lambda: "tea")
+    async with TestMesh() as mesh:
+        await mesh.serve(lambda *args, **kwargs: app(*args, **kwargs), name="orders")
+        assert await mesh.client("shop").call("orders", "GET /") == "tea"

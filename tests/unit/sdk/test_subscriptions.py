@@ -1,14 +1,15 @@
 """Event handlers and upgrades."""
 
+from functools import partial
 from typing import Annotated, Any
 
 import pytest
-from fastapi import Depends
+from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
 from openapi_spec_validator import validate
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
-from meshq import Context, Service
+from meshq import AppError, Context, Problem, Service
 from meshq.testing import TestMesh, run
 
 
@@ -130,3 +131,55 @@ def test_invalid_declarations_are_rejected() -> None:
     with pytest.raises(ValueError, match="from a lower major to a higher one"):
         orders.upgrade("a.b", 2, 2)
     assert list(orders.subscriptions) == ["mine"]
+
+
+@run
+async def test_call_cannot_pose_as_an_event() -> None:
+    orders, seen = Service("orders"), list[Any]()
+    orders.on("payments.settled")(lambda event: seen.append(event))
+    async with TestMesh() as mesh:
+        await mesh.serve(orders)
+        with pytest.raises(AppError, match="not-found"):
+            await mesh.client("shop").call("orders", "POST /.meshq/on/payments-settled-v1", {})
+    assert seen == []
+
+
+def test_catch_all_route_gets_no_event_below_a_root_path() -> None:
+    orders, outer = Service("orders"), FastAPI()
+    orders.post("/{anything:path}")(lambda anything: None)
+    outer.mount("/orders", orders)
+    assert TestClient(outer).post("/orders/.meshq/on/removed").status_code == 404
+
+
+def test_bound_arguments_and_defaults_reach_the_handler_unchanged() -> None:
+    orders, seen = Service("orders"), list[Any]()
+
+    async def store(event: V1, into: list[Any]) -> None:
+        into.append(event)
+
+    def optional(event: str | None = None) -> None:
+        seen.append(event)
+
+    orders.on("a.partial")(partial(store, into=seen))
+    orders.on("a.default")(lambda event, into=seen: into.append(event))
+    orders.on("a.optional")(optional)
+    for name, data in (("partial", {"cents": 1}), ("default", 2), ("optional", "three")):
+        TestClient(orders).post(f"/.meshq/on/a-{name}-v1", json=data)
+    assert seen == [V1(cents=1), 2, "three"]
+
+
+def test_constraints_of_a_scalar_event_are_checked() -> None:
+    orders = Service("orders")
+
+    @orders.on("a.b")
+    def handle(cents: Annotated[int, Field(gt=0)]) -> "OnlyForTypeCheckers": ...  # type: ignore[name-defined]  # noqa: F821
+
+    assert [TestClient(orders).post("/.meshq/on/a-b-v1", json=cents).status_code for cents in (1, -1)] == [204, 422]
+
+
+def test_result_of_a_handler_is_ignored_unless_it_shows_unfinished_work() -> None:
+    orders, results = Service("orders"), [True, {"rows": 1}, object(), Problem("sold-out", status=409), print]
+    orders.on("a.b")(lambda index: results[index])
+    client = TestClient(orders, raise_server_exceptions=False)
+    statuses = [client.post("/.meshq/on/a-b-v1", json=index).status_code for index in range(len(results))]
+    assert statuses == [204, 204, 204, 409, 500]

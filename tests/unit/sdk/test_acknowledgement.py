@@ -1,0 +1,105 @@
+"""A durable message is acknowledged only if the application has done all its work."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Annotated, Any
+
+import pytest
+from fastapi import BackgroundTasks, Depends, HTTPException, Request
+from fastapi.responses import RedirectResponse, Response
+from starlette.middleware.httpsredirect import HTTPSRedirectMiddleware
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from meshq import Context, Service
+from meshq.testing import TestMesh, run
+
+
+def failing_commit() -> Iterator[None]:
+    yield
+    raise ConnectionError("the commit failed")
+
+
+async def dead_letters(orders: Service, *operations: str, event: str = "") -> list[int | None]:
+    """Return the statuses of the messages that fail their only attempt."""
+    async with TestMesh() as mesh:
+        await mesh.serve(orders, settings={"MESHQ_RETRY": "1"})
+        for operation in operations:
+            await mesh.client("shop").send("orders", operation)
+        if event:
+            await mesh.client("shop").publish(event, {})
+        await mesh.settle()
+        return [each.status for each in mesh.dead("orders")]
+
+
+@run
+async def test_redirect_instead_of_the_handler_is_a_failure() -> None:
+    def login() -> None:
+        raise HTTPException(302, headers={"Location": "/login"})
+
+    orders = Service("orders")
+    orders.post("/create")(lambda: RedirectResponse("/orders/1"))
+    orders.on("a.b")(lambda user=Depends(login): None)  # noqa: B008
+    assert await dead_letters(orders, "POST /create", "POST /create/", event="a.b") == [422, 422]
+
+    orders = Service("orders")
+    orders.add_middleware(HTTPSRedirectMiddleware)
+    assert await dead_letters(orders, "POST /create") == [422]
+
+
+@run
+async def test_error_response_of_middleware_replaces_the_held_response() -> None:
+    def catch_all(app: ASGIApp) -> ASGIApp:
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            try:
+                await app(scope, receive, send)
+            except ConnectionError:
+                await Response(status_code=503)(scope, receive, send)
+
+        return call
+
+    orders = Service("orders")
+    orders.add_middleware(catch_all)
+    orders.post("/create", dependencies=[Depends(failing_commit)])(lambda: None)
+    assert await dead_letters(orders, "POST /create") == [503]
+
+
+@run
+async def test_forgotten_await_and_caught_reject_count_after_the_response() -> None:
+    orders = Service("orders")
+
+    @orders.post("/{how}")
+    async def create(how: str, ctx: Context, tasks: BackgroundTasks) -> None:
+        @tasks.add_task
+        async def later() -> None:
+            if how == "forget":
+                ctx.mesh.publish("a.b", {})  # type: ignore[unused-coroutine]
+            else:
+                with suppress(Exception):
+                    ctx.reject("no such order")
+
+    assert set(await dead_letters(orders, "POST /forget", "POST /reject")) == {500, 422}
+
+
+@run
+async def test_response_that_middleware_streams_is_held_at_the_port() -> None:
+    """The sidecar has a complete response once Content-Length bytes have arrived, whatever `more_body` says."""
+    orders, sent = Service("orders"), list[Message]()
+
+    @orders.middleware("http")
+    async def timing(request: Request, call_next: Any) -> Any:
+        return await call_next(request)
+
+    @orders.post("/create")
+    async def create(session: Annotated[None, Depends(failing_commit)]) -> str:
+        return "created"
+
+    async def receive() -> Message:
+        return {"type": "http.request"}
+
+    async def send(message: Message) -> None:
+        sent.append(message)
+
+    request = {"method": "POST", "path": "/create", "query_string": b"", "headers": [(b"meshq-durable", b"1")]}
+    with pytest.raises(ConnectionError):
+        await orders({"type": "http", **request}, receive, send)
+    assert sent == []
