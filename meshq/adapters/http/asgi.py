@@ -116,6 +116,8 @@ class _Connection(H11Protocol, HttpConnection):
         self._unsent: Held | None = None
         self._resume = asyncio.Event()
         """Wakes a request that waits for memory."""
+        self._is_half_closed = False
+        self._waits_for_disconnect = False
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -127,6 +129,21 @@ class _Connection(H11Protocol, HttpConnection):
         self._unsent = None
         self._resume.set()
         self._owner.lost(self)
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        """Keep the connection open for a client that half-closes after its request, as `nc -N` does.
+
+        A half-close looks like a disconnect, so it counts as one for an application that waits for a disconnect.
+        """
+        is_running = not (self.makes_way or self.cycle.more_body or self._waits_for_disconnect)
+        self._is_half_closed = is_running and self.scheme == "http"  # TLS has no half-close
+        return self._is_half_closed
+
+    def on_response_complete(self) -> None:
+        self._waits_for_disconnect = False
+        super().on_response_complete()
+        if self._is_half_closed and self.makes_way:
+            self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
         self._reject(self.conn.error)
@@ -146,7 +163,12 @@ class _Connection(H11Protocol, HttpConnection):
             messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
 
             async def replay() -> Message:
-                return messages.pop() if messages else await receive()
+                if messages:
+                    return messages.pop()
+                self._waits_for_disconnect = True
+                if self._is_half_closed:
+                    self.transport.close()
+                return await receive()
 
             await self.config.loaded_app({**scope, RAW_REQUEST: request}, replay, send)
         except (ClientDisconnect, asyncio.CancelledError):

@@ -92,6 +92,14 @@ async def test_unhandled_exception_is_logged_and_hidden(harness: Harness) -> Non
     assert str(harness.exceptions.pop()) == "secret"
 
 
+async def test_client_that_half_closes_gets_its_responses(harness: Harness) -> None:
+    async with serving() as (_, port), connected(port) as client:
+        client.send(GET.replace(b"/items", b"/items?sleep=1") * 2)
+        client.writer.write_eof()
+        assert [(await client.answer()).status for _ in range(2)] == [200, 200]
+        assert await client.rest() == b""
+
+
 async def test_silent_connection_is_closed(harness: Harness) -> None:
     async with serving() as (_, port), connected(port) as client:
         assert await client.rest() == b""
