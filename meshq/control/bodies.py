@@ -15,7 +15,10 @@ MAX_DEPTH = 20
 
 def parse_json(request: HttpRequest) -> Any:
     """Parse the body as JSON, whatever its content type. An empty body is an empty object. Raises Refused."""
-    return _json(_checked(request) or b"{}")
+    document = _json(_checked(request).strip() or b"{}")
+    if document is None:  # FastAPI would treat it as an omitted body, and apply the defaults
+        raise refuse(Code.BAD_REQUEST, "body: give a map, not null")
+    return document
 
 
 def parse_json_or_yaml(request: HttpRequest) -> Any:

@@ -51,7 +51,7 @@ async def set_route_policy(
     return policy_as_json(policy)
 
 
-@changes.delete(PATH, status_code=204, responses=errors(404))
+@changes.delete(PATH, status_code=204, response_class=Response, responses=errors(404))
 async def delete_route_policy(service: ServiceName, mesh: Mesh) -> None:
     existed = service in (await mesh.pictures.now()).policies
     await mesh.pictures.registry.put_policy(service, None)  # the snapshot may be stale

@@ -144,7 +144,7 @@ async def register_instance(
     }
 
 
-@registrations.delete(PATH, status_code=204, responses=errors(404, 409))
+@registrations.delete(PATH, status_code=204, response_class=Response, responses=errors(404, 409))
 async def deregister_instance(service: ServiceName, instance: str, mesh: Mesh) -> None:
     await registration.deregister(mesh.pictures, service, instance)
 

@@ -37,6 +37,12 @@ async def test_the_instances_own_pause_stays(harness: Harness) -> None:
     assert ran.out == "orders/host-a still pauses by itself, until it resumes\n"
 
 
+async def test_null_body_is_rejected_and_blank_body_is_empty(harness: Harness) -> None:
+    await register(harness, "orders", "host-a")
+    assert (await harness.control(f"POST {PAUSE}", body=b"null")).status == 400
+    assert (await harness.control(f"POST {PAUSE}", body=b"\n")).status == 200
+
+
 async def test_drain(harness: Harness) -> None:
     await register(harness, "orders", "host-a")
     assert (await harness.control(f"POST {DRAIN}")).status == 200
