@@ -229,15 +229,18 @@ class Service(FastAPI):
         message: context.Context = scope[CONTEXT]
         root, separator, name = scope["path"].partition(EVENTS_PATH)
         if is_event := bool(separator) and root in ("", scope.get("root_path")):
+            if message.message_id and "meshq-event" not in message.headers:
+                problem = Problem("denied", f"{EVENTS_PATH} receives only events, not calls", retryable=False)
+                return await problem_response(problem)(scope, receive, send)
             if (subscription := self._find_subscription(name, message.topic)) is not None:
                 scope["path"] = root + subscription.path
                 if subscription.handler.mode is Mode.BROADCAST:
                     message.instance = self._instance
-            elif name in self.subscriptions and self.subscriptions[name].handler.name:
+            elif name in self.subscriptions:
                 logger.info("skipping an event of %s, which no longer has a handler", message.topic)
                 return await Response(status_code=204)(scope, receive, send)
             else:  # a catch-all route must not acknowledge the event
-                problem = Problem("not-found", f"subscription {name} has no handler for this topic", status=404)
+                problem = Problem("not-found", f"subscription {name} has no handler", status=404)
                 return await problem_response(problem)(scope, receive, send)
         if message.message_id and message.headers.get("content-type", _FORM).startswith(_FORM):
             receive = await _detect_json(scope, receive)
@@ -246,12 +249,10 @@ class Service(FastAPI):
         return await super().__call__(scope, receive, send)
 
     def _find_subscription(self, name: str, topic: str) -> Subscription | None:
-        """Return the subscription for the topic, which the sidecar sets: a call to an event's path has another one.
-
-        An earlier release may have used this name for another event, or another name for this event.
-        """
+        """An earlier release may have used this name for another event, or another name for this event."""
         named, dotted = self.subscriptions.get(name), b"." + topic.encode()
-        if named is not None and (not topic or named.topics.fullmatch(dotted)):
+        # If the SDK derived the name from the event, no other event can have used it.
+        if named is not None and (not named.handler.name or not topic or named.topics.fullmatch(dotted)):
             return named
         return next((each for each in self.subscriptions.values() if each.topics.fullmatch(dotted)), None)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import json
 import logging
 import re
 from collections import Counter
@@ -15,12 +16,13 @@ from typing import Annotated, Any, NamedTuple
 from fastapi import Body, Depends, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.routing import APIRoute
+from pydantic import BeforeValidator
 
 from meshq.core.known_subscriptions import EVENTS_PATH
 from meshq.core.subscription_parsing import name_of
 from meshq.core.subscriptions import Mode, Pattern
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.problem import CallError
+from meshq.sdk.problem import INVALID, CallError, Problem
 
 logger = logging.getLogger(__name__)
 
@@ -110,6 +112,14 @@ async def _raw_body(request: Request) -> bytes:
     return await request.body()
 
 
+def _parse_json(body: Any) -> Any:
+    """Parse a body that FastAPI left as bytes. Many publishers label JSON as text or binary."""
+    try:
+        return json.loads(body) if isinstance(body, bytes) else body
+    except (ValueError, RecursionError) as error:  # FastAPI cannot report a validation error about binary input
+        raise Problem(INVALID, f"the event's data is not JSON: {error}", retryable=False) from None
+
+
 def _bind_event(function: Function, source: Function | None) -> Function:
     """Return `function` with its event parameter filled by the dependency `source`, or by the body if that is None.
 
@@ -138,11 +148,17 @@ def _bind_event(function: Function, source: Function | None) -> Function:
     for field in fields:
         event_type, constraints = field.field_info.annotation, field.field_info.metadata
         source = source or (_raw_body if event_type is bytes else None)
+        parameter = parameters[field.name]
         if source is not None or not dependant.body_params:
             origin = Body() if source is None else Depends(source)
             annotation = Annotated[event_type, *constraints, origin]  # type: ignore[valid-type]
             default = field.default if optional and field is optional[0] and not source else inspect.Parameter.empty
-            parameters[field.name] = parameters[field.name].replace(annotation=annotation, default=default)
+            parameter = parameter.replace(annotation=annotation, default=default)
+        if source is None and event_type is Any:
+            parameter = parameter.replace(default=None)  # an event may have no data
+        elif source is None and dependant.body_params and not isinstance(parameter.annotation, str):
+            parameter = parameter.replace(annotation=Annotated[parameter.annotation, BeforeValidator(_parse_json)])
+        parameters[field.name] = parameter
     return _with_parameters(function, parameters.values())
 
 

@@ -19,6 +19,7 @@ from meshq.core.http import (
     header,
     lead_back,
 )
+from meshq.core.known_subscriptions import EVENTS_PATH
 from meshq.core.message import Request
 from meshq.core.reports import Work
 from meshq.ports import Clock, HttpClient, Metrics
@@ -47,6 +48,8 @@ class BreakOff:
 
 Pull = Callable[[], bool]
 """Begin one of the waiting requests. Returns False if none may begin now."""
+
+_EVENTS_PATH = EVENTS_PATH.encode()
 
 
 class Gate:
@@ -207,6 +210,8 @@ class LocalApp:
         if source.results:  # our own sidecar made this request of a result, so its fields are the mesh's own
             headers += [field for field in request.headers if field[0].lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
+        if source.path is not None and source.path.startswith(_EVENTS_PATH):
+            headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
         outgoing = HttpRequest(request.method.encode(), target, headers, request.body)
         if request.prefix:
             done = partial(self._answer_mounted, request, done)

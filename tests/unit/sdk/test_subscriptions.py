@@ -74,7 +74,9 @@ def test_shortest_chain_of_upgrades_is_used() -> None:
     assert seen == ["1>3>4"]
 
 
-@pytest.mark.parametrize(("data", "kind"), [("tea", str), (7, int), (b"\xff", bytes), ([1], list[int]), ([1], Any)])
+@pytest.mark.parametrize(
+    ("data", "kind"), [("tea", str), (7, int), (b"\xff", bytes), ([1], list[int]), ([1], Any), (None, Any)]
+)
 @run
 async def test_event_of_any_type_is_the_body(data: Any, kind: Any) -> None:
     orders, seen = Service("orders"), list[Any]()
@@ -88,6 +90,17 @@ async def test_event_of_any_type_is_the_body(data: Any, kind: Any) -> None:
         await mesh.client("shop").publish("a.b", data)
         await mesh.settle()
     assert seen == [data]
+
+
+@pytest.mark.parametrize(("body", "status"), [(b'{"cents": 1}', 204), (b"{", 422), (b"\xff", 422)])
+def test_model_is_read_from_json_with_any_content_type(body: bytes, status: int) -> None:
+    orders = Service("orders")
+
+    @orders.on("a.b")
+    async def handle(event: V1) -> None: ...
+
+    headers = {"Content-Type": "application/octet-stream"}
+    assert TestClient(orders).post("/.meshq/on/a-b-v1", content=body, headers=headers).status_code == status
 
 
 def test_declarations_are_named_after_event_and_mode() -> None:
@@ -136,11 +149,11 @@ def test_invalid_declarations_are_rejected() -> None:
 @run
 async def test_call_cannot_pose_as_an_event() -> None:
     orders, seen = Service("orders"), list[Any]()
-    orders.on("payments.settled")(lambda event: seen.append(event))
+    orders.on("#", name="all")(lambda event: seen.append(event))
     async with TestMesh() as mesh:
         await mesh.serve(orders)
-        with pytest.raises(AppError, match="not-found"):
-            await mesh.client("shop").call("orders", "POST /.meshq/on/payments-settled-v1", {})
+        with pytest.raises(AppError, match="denied"):
+            await mesh.client("shop").call("orders", "POST /.meshq/on/all", {}, headers={"Meshq-Event": "1"})
     assert seen == []
 
 
