@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from a2wsgi import WSGIMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -216,7 +216,7 @@ class RunningInstance:
 class _FaultInjectingServer(LinkServer):
     def __init__(self, app: Any, mesh: Mesh, instance: RunningInstance, parts: SharedParts) -> None:
         self._wsgi: Any = WSGIMiddleware(app, workers=MAX_THREADS) if is_wsgi(app) else None
-        super().__init__(app if self._wsgi is None else self._wsgi, mesh)
+        super().__init__(cast(ASGIApp, self._wsgi or app), mesh)
         self._instance = instance
         self._parts = parts
 

@@ -57,6 +57,14 @@ OWNERS = {
     "hyperframe": ("meshq.adapters.http.http2_session",),
     "h11": ("meshq.adapters.http.asgi",),
     "fastapi": ("meshq.web", "meshq.control", "meshq.scaling", "meshq.kube.webhook", "meshq.sdk", "meshq.testing"),
+    **dict.fromkeys(
+        ("fastapi", "starlette"),
+        (
+            *("meshq.sdk", "meshq.testing", "meshq.web", "meshq.adapters.http.asgi", "meshq.control"),
+            *("meshq.scaling.http", "meshq.scaling.external_metrics", "meshq.kube.webhook"),
+        ),
+    ),
+    "a2wsgi": ("meshq.testing",),
     "uvicorn": ("meshq.adapters.http.asgi",),
     "opentelemetry": ("meshq.adapters.tracing",),
     "yaml": ("meshq.kube.manifest",),
