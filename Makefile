@@ -143,10 +143,10 @@ bench-webhook: $(ready)  ## Time the admission webhook
 
 ##@ Generate
 
-definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/core/topology.py
+definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/core/protocol/topology.py
 	@$(bin)/python -m scripts.gen_definitions
 
-screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/dashboard/
+screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/images/
 	@$(bin)/python -m scripts.docs.screenshots
 
 pages: $(ready)  ## Generate docs/settings.md, docs/mesh-yaml.md, docs/metrics.md and docs/schemas

@@ -30,8 +30,8 @@ from benchmarks.measure import Host, Sample, expect, run_client
 from benchmarks.rounds import Bench, Case, chosen, play
 from benchmarks.vhosts import lead_at_home, new_vhost
 from meshq.adapters.amqp.publisher import SETTLING
-from meshq.core import topology
-from meshq.core.definitions import objects
+from meshq.core.acl.definitions import objects
+from meshq.core.protocol import topology
 from tests.support.servers import rabbitmq, redis
 from tests.support.servers.nginx import nginx
 from tests.support.servers.processes import LOOPBACK, NoServer, free_port
@@ -122,10 +122,13 @@ def _bench(arguments: argparse.Namespace, cases: Sequence[Case]) -> Iterator[Ben
 
 
 def _calls_floor(bench: Bench) -> Iterator[Sample]:
-    with new_vhost(bench.cluster) as (_, url), Host.process("benchmarks.floor", "serve", url, says="ready") as server:
+    with (
+        new_vhost(bench.cluster) as (_, url),
+        Host.process("benchmarks.baseline", "serve", url, says="ready") as server,
+    ):
         for concurrency in CONCURRENCIES:
             yield run_client(
-                "floor", ["benchmarks.floor", "call", url], concurrency, bench.seconds, {"server": server.pid}
+                "floor", ["benchmarks.baseline", "call", url], concurrency, bench.seconds, {"server": server.pid}
             )
 
 

@@ -28,9 +28,9 @@ import dns.message
 import uvloop
 
 from meshq.adapters.clock import SystemClock
-from meshq.core.instances import Snapshot
+from meshq.core.registry.instances import Snapshot
 from meshq.dns.resolv import Zone
-from meshq.dns.responding import HEADER
+from meshq.dns.responder import HEADER
 from meshq.dns.server import DnsServer
 from tests.support.dns_servers import LOOPBACK, instance, picture
 

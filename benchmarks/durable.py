@@ -17,9 +17,9 @@ import pika
 from benchmarks import mesh, report
 from benchmarks.measure import Host, Sample, client, measured, run_client, wait_until
 from benchmarks.rounds import Bench, Case
-from meshq.core import topology
-from meshq.core.definitions import objects
+from meshq.core.acl.definitions import objects
 from meshq.core.names import topic
+from meshq.core.protocol import topology
 from tests.support.servers.processes import free_port
 from tests.support.servers.rabbitmq import Cluster
 
@@ -43,7 +43,7 @@ SDK_CONCURRENCY = "400"
 """Handlers at once: what one event loop has room for, as its app would say."""
 FEWER_ACKS = f"floor, {ACK_EVERY} to an ack"
 FULL_WINDOW = "floor, its window kept full"
-FLOOR = "benchmarks.floor_durable"
+FLOOR = "benchmarks.baseline_durable"
 
 
 def declare(cluster: Cluster, vhost: str) -> None:

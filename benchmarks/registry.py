@@ -36,8 +36,8 @@ from benchmarks.measure import Host
 from benchmarks.registry_load import MESH, described
 from benchmarks.registry_report import Change, Phase, Result, percentile
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.core.instances import Load, State
-from meshq.ports import RegistryAway
+from meshq.core.registry.instances import Load, State
+from meshq.interfaces import RegistryAway
 from tests.support.servers import redis as servers
 from tests.support.servers.processes import NoServer
 

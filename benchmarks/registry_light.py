@@ -17,12 +17,12 @@ from urllib.parse import urlsplit
 
 from redis.exceptions import ResponseError
 
-from meshq.adapters.redis import picture
-from meshq.adapters.redis.connecting import RedisCommand
-from meshq.adapters.redis.mesh import MeshMoment
-from meshq.adapters.redis.picture import ServicePart, ServiceReader
+from meshq.adapters.redis import snapshot as picture
+from meshq.adapters.redis.change_log import MeshMoment
+from meshq.adapters.redis.connection import RedisCommand
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.core.instances import Snapshot
+from meshq.adapters.redis.snapshot import ServicePart, ServiceReader
+from meshq.core.registry.instances import Snapshot
 
 DECODED_FOR = 30.0
 """Seconds for which what was decoded is used for every reader. Loads and renewals are as old as that; what a picture is measured by,

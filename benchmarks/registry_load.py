@@ -22,12 +22,12 @@ import uvloop
 
 from benchmarks.measure import Host
 from benchmarks.registry_light import Sharing
-from meshq.core.instances import RENEW_EVERY, Instance, Load, State
 from meshq.core.names import Version
-from meshq.core.reports import Calls, Report, Work
-from meshq.ports import RegistryAway
-from meshq_sidecar.membership.patience import Bucket
-from meshq_sidecar.membership.picture import (
+from meshq.core.registry.instances import RENEW_EVERY, Instance, Load, State
+from meshq.core.registry.load_reports import Calls, Report, Work
+from meshq.interfaces import RegistryAway
+from meshq_sidecar.membership.throttle import Bucket
+from meshq_sidecar.membership.watcher import (
     AWAY_FIRST,
     AWAY_MOST,
     SNAPSHOT_EVERY,

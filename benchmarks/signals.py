@@ -25,12 +25,12 @@ import uvloop
 from meshq.adapters.amqp.management import RabbitStats
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.core.instances import Instance, Load, State
 from meshq.core.names import parse_version
-from meshq.core.reports import Report, Work
-from meshq.core.scaling import decide
-from meshq.core.scaling.memory import REMEMBERED, START, ScalingHistory
-from meshq.core.scaling.values import EVERY, Sample, ScalingPolicy
+from meshq.core.registry.instances import Instance, Load, State
+from meshq.core.registry.load_reports import Report, Work
+from meshq.core.scaling import recommender as decide
+from meshq.core.scaling.history import REMEMBERED, START, ScalingHistory
+from meshq.core.scaling.model import EVERY, Sample, ScalingPolicy
 from meshq.scaling.sampler import Sampler
 from tests.support.fakes.http_node import Told, telling
 from tests.support.servers.find import own_redis

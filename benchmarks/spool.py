@@ -26,8 +26,8 @@ import uvloop
 
 from benchmarks.measure import BODY
 from meshq.adapters.spool.disk import DiskSpool, pack
-from meshq.core.topology import CALLS
-from meshq.ports import Publication, Spooled
+from meshq.core.protocol.topology import CALLS
+from meshq.interfaces import Publication, Spooled
 
 RESULTS = Path(__file__).parent / "results"
 AT_ONCE = (1, 8, 32, 100, 256)

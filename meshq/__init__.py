@@ -11,14 +11,14 @@ __version__ = "0.1.0"
 
 if TYPE_CHECKING:
     from meshq.core.errors import Code as Code
+    from meshq.sdk.errors import AppError as AppError
+    from meshq.sdk.errors import CallError as CallError
+    from meshq.sdk.errors import MeshError as MeshError
+    from meshq.sdk.errors import Problem as Problem
     from meshq.sdk.events import Published as Published
     from meshq.sdk.mesh import Mesh as Mesh
-    from meshq.sdk.problem import AppError as AppError
-    from meshq.sdk.problem import CallError as CallError
-    from meshq.sdk.problem import MeshError as MeshError
-    from meshq.sdk.problem import Problem as Problem
     from meshq.sdk.reply import Reply as Reply
-    from meshq.sdk.retrying import Retry as Retry
+    from meshq.sdk.retry import Retry as Retry
     from meshq.sdk.server import run as run
     from meshq.sdk.service import Context as Context
     from meshq.sdk.service import Service as Service
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
     from meshq.sdk.views import VersionView as VersionView
 
 _WHERE = {
-    "AppError": "meshq.sdk.problem",
-    "CallError": "meshq.sdk.problem",
+    "AppError": "meshq.sdk.errors",
+    "CallError": "meshq.sdk.errors",
     "Code": "meshq.core.errors",
     "Context": "meshq.sdk.service",
     "Mesh": "meshq.sdk.mesh",
-    "MeshError": "meshq.sdk.problem",
-    "Problem": "meshq.sdk.problem",
+    "MeshError": "meshq.sdk.errors",
+    "Problem": "meshq.sdk.errors",
     "Published": "meshq.sdk.events",
     "Reply": "meshq.sdk.reply",
-    "Retry": "meshq.sdk.retrying",
+    "Retry": "meshq.sdk.retry",
     "Service": "meshq.sdk.service",
     "ServiceView": "meshq.sdk.views",
     "SyncContext": "meshq.sdk.service",

@@ -1,4 +1,4 @@
-"""broker-config/definitions.json, made from what meshq/core/topology.py says: `python -m scripts.gen_definitions`.
+"""broker-config/definitions.json, made from what meshq/core/protocol/topology.py says: `python -m scripts.gen_definitions`.
 
 The file is for the mesh `default`, which is a virtual host of that name. For another mesh import it into another one, with
 `POST /api/definitions/<virtual host>` of the management API; that takes no notice of the names in the file.
@@ -7,8 +7,8 @@ The file is for the mesh `default`, which is a virtual host of that name. For an
 import json
 from pathlib import Path
 
-from meshq.core.definitions import objects
-from meshq.core.topology import shared
+from meshq.core.acl.definitions import objects
+from meshq.core.protocol.topology import shared
 
 BROKER_CONFIG = Path(__file__).parents[1] / "broker-config"
 FILE = BROKER_CONFIG / "definitions.json"

@@ -10,9 +10,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.scaling import folder, kinds, report, search
-from benchmarks.scaling.choices import BEST, OURS, choice
-from benchmarks.scaling.verdicts import Pair, losses, verdict
+from benchmarks.scaling import report, search
+from benchmarks.scaling import report_files as folder
+from benchmarks.scaling import trace_generators as kinds
+from benchmarks.scaling.comparison import Pair, losses, verdict
+from benchmarks.scaling.rule_catalog import BEST, OURS, choice
 from meshq.scaling.simulate.traces import read
 
 OTHERS = ("keda-depth", "aws", "hpa")
@@ -94,7 +96,7 @@ def _search(write: bool) -> int:
         return 0
     if write:
         search.FILE.write_text(search.text_of(body), "utf-8")
-        _say(f"written to {search.FILE}: copy its `best` to BEST in benchmarks/scaling/choices.py")
+        _say(f"written to {search.FILE}: copy its `best` to BEST in benchmarks/scaling/rule_catalog.py")
         return 0
     _say("this differs from what is kept: --write keeps it")
     return 1

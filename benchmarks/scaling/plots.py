@@ -8,7 +8,7 @@ from matplotlib import rc_context, rcParamsDefault
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.scaling.trouble import Outcome, with_troubles
+from benchmarks.scaling.disruptions import Outcome, with_troubles
 from meshq.scaling.simulate.traces import Trace
 
 SIZE = (10.0, 7.5)

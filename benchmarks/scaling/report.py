@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from benchmarks.scaling.choices import ControllerChoice
-from benchmarks.scaling.trouble import Outcome, run
-from meshq.scaling.simulate.runs import about
+from benchmarks.scaling.disruptions import Outcome, run
+from benchmarks.scaling.rule_catalog import ControllerChoice
+from meshq.scaling.simulate.simulation import about
 from meshq.scaling.simulate.traces import Trace
 
 WORTH_PROCESSES = 4

@@ -6,10 +6,10 @@ from collections import deque
 from random import Random
 from typing import Any, ClassVar
 
-from benchmarks.scaling.seen import QueueCounts, SimulatedLook
-from meshq.core.scaling import decide
-from meshq.core.scaling.memory import START
-from meshq.core.scaling.values import EVERY, Decision
+from benchmarks.scaling.observations import QueueCounts, SimulatedLook
+from meshq.core.scaling import recommender as decide
+from meshq.core.scaling.history import START
+from meshq.core.scaling.model import EVERY, Decision
 from meshq.scaling.simulate.traces import Trace
 
 # --- Kubernetes' HorizontalPodAutoscaler, as far as it decides: tolerance, stabilization, policies ---
@@ -184,7 +184,7 @@ class UsageHpa(_Baseline):
 
 
 class Ours:
-    """meshq's own rule, as in meshq.scaling.simulate.runs."""
+    """meshq's own rule, as in meshq.scaling.simulate.simulation."""
 
     every: ClassVar[int] = int(EVERY)
     rule: Any = decide

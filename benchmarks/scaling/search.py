@@ -16,10 +16,10 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from benchmarks.scaling.choices import ControllerChoice, choice
-from benchmarks.scaling.kinds import RULE
+from benchmarks.scaling.disruptions import run
 from benchmarks.scaling.report import spread
-from benchmarks.scaling.trouble import run
+from benchmarks.scaling.rule_catalog import ControllerChoice, choice
+from benchmarks.scaling.trace_generators import RULE
 from meshq.scaling.simulate.traces import Trace
 
 PODS_POINTS = 10.0

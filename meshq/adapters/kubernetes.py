@@ -167,7 +167,7 @@ class Kubernetes:
                 change = {"webhooks": [{"name": each, "clientConfig": {"caBundle": bundle}} for each in others]}
                 await self._request("PATCH", path, change, STRATEGIC)
 
-    # --- meshq.gateway.kube.follow.KubernetesApi ----------------------------------------------------------------------
+    # --- meshq.gateway.kube.controller.KubernetesApi ----------------------------------------------------------------------
 
     async def objects(self, path: str) -> tuple[Sequence[Any], str]:
         with self._errors(path, ignore={404}):

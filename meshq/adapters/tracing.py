@@ -30,12 +30,12 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, Status,
 from opentelemetry.trace.propagation import set_span_in_context
 
 from meshq import __version__
-from meshq.core.call import Call
-from meshq.core.delivery import Again, Bury
+from meshq.core.delivery.decisions import Again, Bury
+from meshq.core.diagnostics.journal import sent_ms
 from meshq.core.http import TRACE_CONTEXT, Failed, Headers, HttpResponse, header, valid_traceparent
-from meshq.core.journal import sent_ms
-from meshq.core.message import Request
-from meshq.ports import Clock
+from meshq.core.protocol.call import Call
+from meshq.core.protocol.message import Request
+from meshq.interfaces import Clock
 
 LAST_SPANS = 2.0
 """Most seconds that `close` waits for the last spans to be exported."""

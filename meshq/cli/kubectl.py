@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
-from meshq.core.findings import Finding
-from meshq.kube import checkup
-from meshq.kube.checkup import ClusterFacts, Trial
+from meshq.core.diagnostics.findings import Finding
+from meshq.kube import checks as checkup
+from meshq.kube.checks import ClusterFacts, Trial
 from meshq.kube.pod import INJECT, INJECTED, SERVICE
 
 SECONDS = 5

@@ -5,27 +5,27 @@ from typing import Annotated
 import typer
 
 from meshq import __version__
-from meshq.cli import (
+from meshq.cli import help_examples as examples
+from meshq.cli import output as show
+from meshq.cli import top
+from meshq.cli.commands import (
     bench,
     call,
     check,
-    commands,
     contracts,
     control,
-    dead,
-    examples,
     install,
-    messages,
     migrate,
     policy,
-    programs,
-    removing,
     route,
     scale,
-    show,
     subscriptions,
-    top,
 )
+from meshq.cli.commands import cleanup as removing
+from meshq.cli.commands import dead_letters as dead
+from meshq.cli.commands import inspect as messages
+from meshq.cli.commands import instances as commands
+from meshq.cli.commands import serve as programs
 
 app = typer.Typer(
     cls=examples.InOrder,

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from typing import Any
 
 from meshq import __version__, logs
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.probe import ask
 from meshq.adapters.metrics import PrometheusMetrics
 from meshq.control import DOMAIN, SERVICE
-from meshq.control.access import Access
+from meshq.control.authorization import Access
 from meshq.control.mesh import ControlledMesh, ListQueues
 from meshq.control.tokens import Tokens, parse_secrets
 from meshq.core.http import Failed, HttpRequest, HttpResponse
 from meshq.core.names import show_server
-from meshq.core.scaling.values import EVERY
-from meshq.ports import Broker, Clock, Registry
+from meshq.core.scaling.model import EVERY
+from meshq.interfaces import Broker, Clock, Registry
 from meshq.scaling.on_demand import OnDemand
 from meshq.scaling.sampler import Sampler
 from meshq.settings import BadSettings, SettingFault, noting, servers

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshq.core.errors import Code, refuse
 from meshq.core.http import HttpRequest, header
-from meshq.core.self_requests import is_text
+from meshq.core.registry.instance_updates import is_text
 
 MAX_BODY = 64 * 1024
 MAX_DEPTH = 20

@@ -1,6 +1,6 @@
 """The control API's errors besides core.errors.Refused. api/application.py turns them into responses."""
 
-from meshq.ports import BrokerState
+from meshq.interfaces import BrokerState
 
 
 class NotThere(Exception):

@@ -13,28 +13,29 @@ from math import inf
 from typing import Any
 
 from meshq.control import SERVICE, queues, trace
-from meshq.control.dead.letters import DeadLetters
+from meshq.control.dead_letters.manager import DeadLetters
 from meshq.control.errors import InTheWay, Unreachable, not_ready
-from meshq.control.pictures import CurrentPicture, SharedQuestion, asking
-from meshq.control.retiring import Retiring
-from meshq.control.sidecars import AskHost
+from meshq.control.registry_cache import CurrentPicture, SharedQuestion, asking
+from meshq.control.retire import Retiring
+from meshq.control.sidecar_client import AskHost
 from meshq.control.subscriptions import SubscriptionList, subscription_queues
 from meshq.control.tap import Taps
-from meshq.core import names, topology
-from meshq.core.call import read_call
+from meshq.core import names
+from meshq.core.diagnostics.journal import Journal
 from meshq.core.http import HttpRequest, HttpResponse, carry, header
-from meshq.core.instances import EMPTY
-from meshq.core.journal import Journal
-from meshq.core.message import Request, decode
 from meshq.core.names import EventAddress
-from meshq.core.reports import Reported
+from meshq.core.protocol import topology
+from meshq.core.protocol.call import read_call
+from meshq.core.protocol.message import Request, decode
+from meshq.core.registry.instances import EMPTY
+from meshq.core.registry.load_reports import Reported
 from meshq.core.selectors import Address
-from meshq.messaging.calling import Caller
+from meshq.interfaces import Broker, Clock, Metrics, Publication, QueueStats, Registry, Spans
+from meshq.messaging.activator import Waking
+from meshq.messaging.caller import Caller
+from meshq.messaging.durable_publisher import Handover, Told
 from meshq.messaging.events import Publishing
-from meshq.messaging.handover import Handover, Told
 from meshq.messaging.sender import Sender
-from meshq.messaging.waking import Waking
-from meshq.ports import Broker, Clock, Metrics, Publication, QueueStats, Registry, Spans
 from meshq.scaling.on_demand import OnDemand
 from meshq.tasks import Tasks, nothing, settle
 

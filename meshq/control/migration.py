@@ -5,12 +5,12 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from meshq.core.definitions import as_object
-from meshq.core.findings import Finding, Health, good
+from meshq.core.acl.definitions import as_object
+from meshq.core.diagnostics.findings import Finding, Health, good
 from meshq.core.names import parse_topic
-from meshq.core.subscription_parsing import name_of
-from meshq.core.subscriptions import Existing, Mode
-from meshq.core.topology import CONSUMER, parse_subscription_queue, read_name, subscription_of
+from meshq.core.protocol.topology import CONSUMER, parse_subscription_queue, read_name, subscription_of
+from meshq.core.subscriptions.model import Existing, Mode
+from meshq.core.subscriptions.parser import name_of
 
 Queue = Mapping[str, Any]
 """The response of `GET /api/queues/<vhost>/<name>`."""

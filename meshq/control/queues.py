@@ -5,13 +5,14 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from meshq.core import names, topology
-from meshq.core.event_routing import consumers_of, primary
-from meshq.core.instances import EMPTY, Snapshot
-from meshq.core.reports import Reported, Work
-from meshq.core.topology import QueueName, read_name
+from meshq.core import names
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import QueueName, read_name
+from meshq.core.registry.instances import EMPTY, Snapshot
+from meshq.core.registry.load_reports import Reported, Work
+from meshq.core.subscriptions.routing import consumers_of, primary
 from meshq.core.units import rounded
-from meshq.ports import QueueStats
+from meshq.interfaces import QueueStats
 
 HIDDEN = frozenset({"delay", "reply"})
 """Kinds of queues that say nothing about a service's work; `--all` shows them."""

@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from meshq.control.errors import InTheWay, NotThere
-from meshq.control.pictures import CurrentPicture
+from meshq.control.registry_cache import CurrentPicture
 from meshq.core.errors import Code, refuse
-from meshq.core.instances import TTL_MS, Instance, Snapshot, State, visible_state
-from meshq.ports import Fenced
+from meshq.core.registry.instances import TTL_MS, Instance, Snapshot, State, visible_state
+from meshq.interfaces import Fenced
 
 MAX_INSTANCES = 5000
 """Per service. This limits the harm that a stolen token can do."""

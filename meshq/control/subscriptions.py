@@ -10,13 +10,19 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from meshq.control.errors import InTheWay, NotThere
-from meshq.control.pictures import CurrentPicture, asking
+from meshq.control.registry_cache import CurrentPicture, asking
 from meshq.core import names
-from meshq.core.event_routing import consumers_of
-from meshq.core.instances import Snapshot, State
-from meshq.core.known_subscriptions import Known
-from meshq.core.topology import PARTITIONS, is_broadcast, parse_subscription_queue, partition_queue, subscription_of
-from meshq.ports import Broker, QueueStats
+from meshq.core.protocol.topology import (
+    PARTITIONS,
+    is_broadcast,
+    parse_subscription_queue,
+    partition_queue,
+    subscription_of,
+)
+from meshq.core.registry.instances import Snapshot, State
+from meshq.core.subscriptions.records import Known
+from meshq.core.subscriptions.routing import consumers_of
+from meshq.interfaces import Broker, QueueStats
 
 ACTIVE, WAITING, ABANDONED = "active", "waiting", "abandoned"
 """Active: the subscription has a consumer. Waiting: the instances that have it consume nothing now. Abandoned: the

@@ -1,7 +1,7 @@
 """Messages as they pass: `GET /v1/tap?tap=<name>`, for `meshq tap`.
 
 Each answer has what the sidecars saw since the last request with that name, which the client chooses. The rest of the
-query says which messages are wanted (core/tap.py): `of=orders@2`, `of=payments.settled`, `status=5xx`, `slow=500ms`,
+query says which messages are wanted (core/diagnostics/tap.py): `of=orders@2`, `of=payments.settled`, `status=5xx`, `slow=500ms`,
 `failed=true`, `payload=true`. Messages are in the order in which they ended, within an answer and across answers. A tap
 that is no longer polled ends by itself.
 """
@@ -13,15 +13,15 @@ from types import NoneType
 from typing import Any
 from urllib.parse import urlencode
 
-from meshq.control.pictures import CurrentPicture
-from meshq.control.sidecars import AskHost, ask_all, has_fields, name_of, reachable
+from meshq.control.registry_cache import CurrentPicture
+from meshq.control.sidecar_client import AskHost, ask_all, has_fields, name_of, reachable
+from meshq.core.diagnostics.tap import MOST, permit, read_wanted
 from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import Headers
-from meshq.core.instances import Instance
-from meshq.core.message import is_id
-from meshq.core.tap import MOST, permit, read_wanted
-from meshq.core.views import timestamp
-from meshq.ports import Announced, Clock
+from meshq.core.protocol.message import is_id
+from meshq.core.registry.instances import Instance
+from meshq.core.registry.views import timestamp
+from meshq.interfaces import Announced, Clock
 
 MOST_ASKED = 100
 """The most instances that are asked. In a larger mesh they are a sample."""

@@ -1,6 +1,6 @@
 """The path of one message: `GET /v1/trace/<id>`, for `meshq trace` and the dashboard.
 
-The sources are every sidecar's journal (core/journal.py), the dead letters, and the broker's queue statistics.
+The sources are every sidecar's journal (core/diagnostics/journal.py), the dead letters, and the broker's queue statistics.
 `compose` merges them into one timeline, without I/O.
 """
 
@@ -10,18 +10,18 @@ from types import NoneType
 from typing import Any, NamedTuple
 
 from meshq.control import SERVICE
-from meshq.control.dead.letters import DeadLetters
-from meshq.control.dead.views import LetterFilter, short_id
+from meshq.control.dead_letters.manager import DeadLetters
+from meshq.control.dead_letters.views import LetterFilter, short_id
 from meshq.control.errors import NotThere, Unreachable
-from meshq.control.sidecars import AskHost, ask_all, has_fields, name_of, reachable
-from meshq.core.dead import LOST_TOPIC
+from meshq.control.sidecar_client import AskHost, ask_all, has_fields, name_of, reachable
+from meshq.core.diagnostics.journal import SHORTEST_ID, Journal, is_meant
 from meshq.core.errors import Code, Refused, refuse
-from meshq.core.instances import Snapshot
-from meshq.core.journal import SHORTEST_ID, Journal, is_meant
-from meshq.core.message import is_id
+from meshq.core.protocol.dead_letters import LOST_TOPIC
+from meshq.core.protocol.message import is_id
+from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.views import timestamp
 from meshq.core.units import counted
-from meshq.core.views import timestamp
-from meshq.ports import Clock
+from meshq.interfaces import Clock
 
 Step = dict[str, Any]
 Rows = Sequence[Mapping[str, Any]]

@@ -59,7 +59,7 @@ class HttpResponse(NamedTuple):
 
 
 class BaseExchange:
-    """The part of meshq.ports.Exchange that HTTP/1, HTTP/2 and the link share. Each has a subclass, which sets the
+    """The part of meshq.interfaces.Exchange that HTTP/1, HTTP/2 and the link share. Each has a subclass, which sets the
     three attributes and adds `respond`. Only HTTP/1 can hand its connection to a successor."""
 
     __slots__ = ("_connection", "_hangup", "request")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from meshq.core.findings import some
+from meshq.core.diagnostics.findings import some
 from meshq.dev.meshfile import place
 from meshq.dev.plan import Plan, PlannedReplica
 from meshq.settings import SettingFault

@@ -21,12 +21,12 @@ from pydantic.json_schema import SkipJsonSchema
 
 from meshq.control import SERVICE as CONTROL_SERVICE
 from meshq.core import names
-from meshq.core.maps import BadMap
 from meshq.core.names import BadName, Version
-from meshq.core.scaling.values import ScalingPolicy
-from meshq.core.subscription_parsing import parse as parse_subscription
-from meshq.core.subscription_parsing import parse_short, twice
-from meshq.core.subscriptions import Subscription
+from meshq.core.scaling.model import ScalingPolicy
+from meshq.core.subscriptions.model import Subscription
+from meshq.core.subscriptions.parser import parse as parse_subscription
+from meshq.core.subscriptions.parser import parse_short, twice
+from meshq.core.validation import BadMap
 from meshq.dev.process import Restart
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel, did_you_mean
@@ -34,7 +34,7 @@ from meshq.formats.scaling_policy import ScalingTargets
 from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching
 from meshq.formats.yaml_file import Document
 from meshq.settings import BadSettings, SettingFault
-from meshq.settings.rules import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, read_values
+from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, RULES, camel_case, read_values
 
 MAX_REPLICAS = 50
 """For one app."""

@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from meshq.core import names
-from meshq.core.instances import Current
 from meshq.core.names import EventAddress
-from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.registry.instances import Current
+from meshq.core.scaling.model import ScalingPolicy
 from meshq.core.selectors import Address, major_selector
-from meshq.core.subscriptions import Existing, Mode, Pattern
+from meshq.core.subscriptions.model import Existing, Mode, Pattern
 from meshq.dev import sidecars
 from meshq.dev.meshfile import App, MeshFile, place
 from meshq.dev.process import Restart
 from meshq.settings import BadSettings, SettingFault, Settings
-from meshq.settings.rules import camel_case
+from meshq.settings.loader import camel_case
 
 FIRST_PORT = 3600
 STEP = 10

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from meshq.dev import guard
+from meshq.dev import reaper as guard
 from meshq.dev.output import read_lines
-from meshq.ports import Clock
+from meshq.interfaces import Clock
 from meshq.tasks import Tasks, happens
 
 FIRST_DELAY = 0.5

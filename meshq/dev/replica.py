@@ -12,7 +12,7 @@ from meshq.dev import checks
 from meshq.dev.output import Output, speaker
 from meshq.dev.plan import PlannedReplica
 from meshq.dev.process import Guard, KeptRunning, Restart
-from meshq.ports import Clock
+from meshq.interfaces import Clock
 from meshq.tasks import Tasks, in_time
 from meshq_sidecar.app import Sidecar
 
@@ -78,7 +78,7 @@ class Replica:
         self._closed = False
 
     async def start_sidecar(self) -> None:
-        """Raises meshq_sidecar.api.listening.PortTaken, OSError."""
+        """Raises meshq_sidecar.api.listeners.PortTaken, OSError."""
         async with self._step:
             await asyncio.gather(self._start_sidecar())  # as a task, so that it gets its own context
             self._takes = True

@@ -22,12 +22,12 @@ from meshq.dev.replica import WATCH_EVERY, Replica, Replicas
 from meshq.dev.scaling import ReplicaScaler
 from meshq.dev.servers import Servers
 from meshq.dev.state import AlreadyRunning, Folder, Running
-from meshq.ports import RegistryAway
+from meshq.interfaces import RegistryAway
 from meshq.scaling.on_demand import OnDemand
 from meshq.scaling.sampler import Sampler
 from meshq.settings import BadSettings, SettingFault
 from meshq.tasks import Tasks, happens
-from meshq_sidecar.api.listening import PortTaken
+from meshq_sidecar.api.listeners import PortTaken
 
 DRAIN_SECONDS = 25.0
 QUIET_SECONDS = 5.0

@@ -8,10 +8,10 @@ from meshq.dev import checks
 from meshq.dev.output import RUNNER, Output
 from meshq.dev.plan import PlannedReplica, Scaled
 from meshq.dev.replica import Replica, Replicas
-from meshq.scaling.figures import Signals
+from meshq.scaling.signals import Signals
 from meshq.settings import BadSettings
 from meshq.tasks import Tasks, in_time
-from meshq_sidecar.api.listening import PortTaken
+from meshq_sidecar.api.listeners import PortTaken
 
 END_SECONDS = 25.0
 """Seconds for an app to end after SIGTERM, when it has finished its messages."""

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
@@ -14,10 +14,10 @@ from meshq.adapters.tls import Files
 from meshq.control import SERVICE
 from meshq.control.app import management, mesh_on
 from meshq.control.mesh import ControlledMesh, ListQueues
-from meshq.core.scaling.values import EVERY
+from meshq.core.scaling.model import EVERY
 from meshq.dev.output import speaker
 from meshq.dev.plan import Plan, PlannedReplica
-from meshq.ports import Broker, Clock, Delivery, QueueStats, Registry
+from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry
 from meshq.settings import Settings, with_instance
 from meshq.settings.servers import tls_files
 from meshq_sidecar.app import Sidecar, spans_of

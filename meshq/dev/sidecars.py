@@ -8,7 +8,7 @@ from typing import Any
 from meshq.dev.meshfile import APP_KEYS, NOT_HERE, SHARED_KEYS, App, MeshFile, place
 from meshq.settings import SettingFault, Settings
 from meshq.settings.ignored import TLS, ineffective_settings, misplaced_variables, unknown_variables
-from meshq.settings.rules import VARIABLES, camel_case, conflicts, meshq_variables, read_values, variable_of
+from meshq.settings.loader import VARIABLES, camel_case, conflicts, meshq_variables, read_values, variable_of
 
 FOR_ALL_SIDECARS = (
     "access_log", "app_concurrency", "app_host", "app_timeout", "drain_timeout", "log_events", "log_format",

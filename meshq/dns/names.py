@@ -32,9 +32,9 @@ from dns.rdata import Rdata
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, HINFO, PTR, SOA, SRV, TXT, A, RdataType
 
-from meshq.core.addresses import read_address
-from meshq.core.instances import Instance, Snapshot, State
+from meshq.core.ip import read_address
 from meshq.core.names import BadName, parse_host
+from meshq.core.registry.instances import Instance, Snapshot, State
 from meshq.dns.resolv import LOOPBACK, Zone
 
 TTL = 5

@@ -5,9 +5,9 @@ service names belong to the mesh.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from meshq.core.addresses import read_address
 from meshq.core.hosts import is_address
-from meshq.core.instances import Snapshot
+from meshq.core.ip import read_address
+from meshq.core.registry.instances import Snapshot
 
 MOST_SERVERS = 3
 """glibc reads only this many nameservers (resolv.conf(5), MAXNS), so the app would never ask a later one."""

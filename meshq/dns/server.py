@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from meshq.core.instances import Snapshot
+from meshq.core.registry.instances import Snapshot
 from meshq.dns.resolv import ResolvConf, Zone, read_resolv_conf
-from meshq.ports import Clock
+from meshq.interfaces import Clock
 from meshq.tasks import Tasks
 
 if TYPE_CHECKING:
-    from meshq.dns.responding import Responder
+    from meshq.dns.responder import Responder
 
 logger = logging.getLogger(__name__)
 MAX_QUERY = 4096
@@ -51,7 +51,7 @@ def system_resolv_conf(path: Path = RESOLV_CONF) -> ResolvConf:
 
 
 class DnsServer:
-    """Implements meshq.ports.NameServer. `picture` returns the latest picture, which must be the same object until it
+    """Implements meshq.interfaces.NameServer. `picture` returns the latest picture, which must be the same object until it
     changes. `resolvers` are the (address, port) pairs to forward other names to.
     """
 
@@ -71,8 +71,8 @@ class DnsServer:
     @property
     def responder(self) -> "Responder":
         if self._responder is None:
-            from meshq.dns.forwarding import Forwarder
-            from meshq.dns.responding import Responder
+            from meshq.dns.forwarder import Forwarder
+            from meshq.dns.responder import Responder
 
             forwarder = Forwarder(self._resolvers, self._clock)
             self._responder = Responder(self._zone, self._picture, forwarder, self._clock, self.counts)

@@ -7,10 +7,10 @@ from urllib.parse import unquote, urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, ValidationInfo, WithJsonSchema
 
+from meshq.core.acl.permissions import Rights, check_event_pattern, rights
 from meshq.core.names import OPERATOR
-from meshq.core.rights import Rights, check_event_pattern, rights
-from meshq.core.subscription_parsing import parse_existing
-from meshq.core.subscriptions import Existing
+from meshq.core.subscriptions.model import Existing
+from meshq.core.subscriptions.parser import parse_existing
 from meshq.formats.model import StrictModel
 from meshq.formats.types import MeshName, ServiceName, matching
 from meshq.formats.yaml_file import Document

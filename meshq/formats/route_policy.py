@@ -11,10 +11,17 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
 
-from meshq.core import policy as core
 from meshq.core.http import HOP_BY_HOP
-from meshq.core.policy import MAX_BACKLOG, MAX_DELAYS, MAX_WEIGHT, Policy, WhenAbsent, default_when_absent
-from meshq.core.policy_codec import LINK_PATTERN, parse_moment_ms
+from meshq.core.registry import route_policy as core
+from meshq.core.registry.route_policy import (
+    MAX_BACKLOG,
+    MAX_DELAYS,
+    MAX_WEIGHT,
+    Policy,
+    WhenAbsent,
+    default_when_absent,
+)
+from meshq.core.registry.route_policy_codec import LINK_PATTERN, parse_moment_ms
 from meshq.formats.model import StrictModel
 from meshq.formats.scaling_policy import ServiceScaling
 from meshq.formats.types import (

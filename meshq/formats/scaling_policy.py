@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
 
-from meshq.core.scaling.values import DEFAULT_MAX, DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
+from meshq.core.scaling.model import DEFAULT_MAX, DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
 from meshq.formats.model import StrictModel
 from meshq.formats.types import ByMajor, duration, integer
 

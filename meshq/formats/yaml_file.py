@@ -14,7 +14,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import ScalarNode
 from ruamel.yaml.scalarbool import ScalarBoolean
 
-from meshq.settings.values import BadSettings, SettingFault
+from meshq.settings.model import BadSettings, SettingFault
 
 Location = tuple[str | int, ...]
 

@@ -10,15 +10,15 @@ from hmac import compare_digest
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from meshq.core.addresses import client_of
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, controls, header, problem
+from meshq.core.ip import client_of
 from meshq.gateway.config import AccessRules
-from meshq.gateway.forwarding import within
-from meshq.gateway.rates import ClientRate, SharedRates
+from meshq.gateway.forwarded_headers import within
+from meshq.gateway.rate_limit import ClientRate, SharedRates
 
 if TYPE_CHECKING:
-    from meshq.gateway.tokens import IssuerKeys
+    from meshq.gateway.jwt_auth import IssuerKeys
 
 _SHOWN = frozenset({b"authorization", b"x-api-key"})
 _LINE = re.compile(r"([A-Za-z0-9._@-]{1,100}):[ \t]*(\S+)", re.ASCII)
@@ -199,7 +199,7 @@ class AccessGuards:
     def _keys(self, source: str, folder: Path) -> "IssuerKeys":
         """Raises OSError or ValueError for a file. A URL that does not answer is tried again later."""
         try:
-            from meshq.gateway.tokens import IssuerKeys  # an optional extra
+            from meshq.gateway.jwt_auth import IssuerKeys  # an optional extra
         except ImportError as missing:
             raise ValueError(f"tokens need {missing.name}: pip install 'meshq[gateway]'") from missing
         keys = self._issuers.get((source, folder)) or IssuerKeys(source, folder, self._clock)

@@ -18,29 +18,29 @@ from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import Crowd, Guest, Server
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.tls import ServerFiles, load_server_files, server_context, stamp
-from meshq.core.addresses import client_of
-from meshq.core.findings import is_late, some
+from meshq.core.diagnostics.findings import is_late, some
+from meshq.core.ip import client_of
 from meshq.core.scaling.deployment import ClusterFault
-from meshq.core.sizes import Memory, Unread
+from meshq.core.traffic.limits import Memory, Unread
 from meshq.gateway import config
 from meshq.gateway.access import AccessGuards
+from meshq.gateway.async_results import Later
 from meshq.gateway.config import Sources
-from meshq.gateway.edge import Edge
-from meshq.gateway.forwarding import Peer, within
-from meshq.gateway.kube.follow import Follower, ReplicaState
-from meshq.gateway.later import Later
+from meshq.gateway.forwarded_headers import Peer, within
+from meshq.gateway.kube.controller import Follower, ReplicaState
 from meshq.gateway.matching import ByHost
-from meshq.gateway.rates import SharedRates
+from meshq.gateway.proxy import Edge
+from meshq.gateway.rate_limit import SharedRates
 from meshq.gateway.rules import prepare
-from meshq.ports import Broker, Clock, HttpHandler, HttpServer, Registry, Spans, Store
+from meshq.interfaces import Broker, Clock, HttpHandler, HttpServer, Registry, Spans, Store
 from meshq.settings import BadSettings, SettingFault, Settings
 from meshq.settings.ignored import changed, log_warnings
-from meshq.settings.rules import variable_of
+from meshq.settings.loader import variable_of
 from meshq.tasks import Tasks
-from meshq_sidecar.api.listening import PortTaken, listen_at, listen_for_admin
+from meshq_sidecar.api.listeners import PortTaken, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import Admin
 from meshq_sidecar.app import ADMIN_LIMITS, Sidecar
-from meshq_sidecar.outbound.entry import Outbound
+from meshq_sidecar.outbound.proxy import Outbound
 
 if TYPE_CHECKING:
     from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
@@ -82,7 +82,7 @@ class Life(NamedTuple):
 
 
 class Listeners:
-    """Listens on the file's ports at `addresses`; implements meshq_sidecar.api.listening.SidecarPorts. `greet` returns
+    """Listens on the file's ports at `addresses`; implements meshq_sidecar.api.listeners.SidecarPorts. `greet` returns
     the handler for a new connection to a port.
     """
 
@@ -267,7 +267,7 @@ def _by_host(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLCont
 
 
 def _is_pair(cert: Path, key: Path) -> bool:
-    """Implements meshq.gateway.kube.follow.Fits."""
+    """Implements meshq.gateway.kube.controller.Fits."""
     try:
         load_server_files(ServerFiles(cert, key))
     except OSError:

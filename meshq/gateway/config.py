@@ -15,8 +15,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from meshq.core.call import MAX_TIMEOUT_MS
 from meshq.core.http import carry, controls, is_path
+from meshq.core.protocol.call import MAX_TIMEOUT_MS
 from meshq.core.selectors import Address
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel

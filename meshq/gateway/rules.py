@@ -23,7 +23,7 @@ from meshq.gateway.config import (
     Sources,
 )
 from meshq.gateway.cors import PreparedCors
-from meshq.gateway.forwarding import split_port, within
+from meshq.gateway.forwarded_headers import split_port, within
 from meshq.gateway.matching import Conditions, RouteTable, behind, fold_path, normal_path
 from meshq.settings import BadSettings, SettingFault
 

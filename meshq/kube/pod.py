@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from meshq import __version__
 from meshq.core.units import parse_size
-from meshq.kube import found
+from meshq.kube import detect as found
 from meshq.settings import BadSettings, SettingFault, Settings, load
 from meshq.settings.ignored import ineffective_settings, misplaced_variables
-from meshq.settings.rules import RULES
+from meshq.settings.loader import RULES
 
 PREFIX = "meshq.io/"
 INJECT, INJECTED, KEPT, SERVICE = (PREFIX + name for name in ("inject", "injected", "kept", "service"))

@@ -23,14 +23,14 @@ from meshq.adapters.http.asgi import AsgiServer, Limits
 from meshq.adapters.tls import server_context
 from meshq.core.http import problem
 from meshq.core.scaling.deployment import ClusterFault
+from meshq.interfaces import Clock
 from meshq.kube import certificates
 from meshq.kube.admission import ReviewRequest, ReviewResponse, admit
 from meshq.kube.certificates import Issued, Pem
 from meshq.kube.pod import SidecarChoice
-from meshq.ports import Clock
 from meshq.settings import BadSettings, SettingFault
 from meshq.settings.ignored import log_warnings, unused_variables
-from meshq.settings.rules import read_values
+from meshq.settings.loader import read_values
 from meshq.settings.servers import variables
 from meshq.tasks import Tasks, told_to_stop
 

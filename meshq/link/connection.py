@@ -24,11 +24,11 @@ from typing import cast
 
 from meshq.core.errors import Code, Problem, Refused
 from meshq.core.http import BaseExchange, Failed, Failure, HttpRequest, HttpResponse
-from meshq.core.message import DecodeError
-from meshq.core.sizes import SMALL, Held, Unread
+from meshq.core.protocol.message import DecodeError
+from meshq.core.traffic.limits import SMALL, Held, Unread
+from meshq.interfaces import Successor
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
-from meshq.ports import Successor
 from meshq.tasks import guarded, in_time, nothing, settle
 
 logger = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ _CANCELLED = Failed(Failure.CANCELLED, "not waited for any more")
 
 
 class LinkExchange(BaseExchange):
-    """meshq.ports.Exchange for one request that came over a link."""
+    """meshq.interfaces.Exchange for one request that came over a link."""
 
     __slots__ = ("number",)
 

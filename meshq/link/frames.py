@@ -47,7 +47,7 @@ from typing import Any, NamedTuple, TypeGuard
 import msgpack
 
 from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, is_method, is_target
-from meshq.core.message import MAX_FIELDS, DecodeError, read_headers
+from meshq.core.protocol.message import MAX_FIELDS, DecodeError, read_headers
 
 PROTOCOL = "meshq-link/1"
 PATH = b"/v1/link"

@@ -13,21 +13,7 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from meshq.core import topology
-from meshq.core.call import read_deadline, read_delay, read_key, read_priority
-from meshq.core.celery import as_task
-from meshq.core.cloudevents import (
-    ContentMode,
-    Defaults,
-    EncodedEvent,
-    from_binary,
-    from_structured,
-    mode_of,
-    read_batch,
-    read_json,
-)
 from meshq.core.errors import Code, Problem, Refused, refuse
-from meshq.core.event_routing import queues_to_activate
 from meshq.core.http import (
     TRACE_CONTEXT,
     Carried,
@@ -37,15 +23,29 @@ from meshq.core.http import (
     header,
     method_not_allowed,
 )
-from meshq.core.instances import Snapshot
-from meshq.core.message import Request, encode_request
+from meshq.core.interop.amqp_mapping import properties
+from meshq.core.interop.celery import as_task
 from meshq.core.names import BadName, EventAddress, parse_event
-from meshq.core.plain import properties
-from meshq.core.routing import MAX_ROUTES
-from meshq.core.sinks import ORDERING, Sink, as_plain, place_of
-from meshq.messaging.handover import Fate, Handover
+from meshq.core.protocol import topology
+from meshq.core.protocol.call import read_deadline, read_delay, read_key, read_priority
+from meshq.core.protocol.cloudevents import (
+    ContentMode,
+    Defaults,
+    EncodedEvent,
+    from_binary,
+    from_structured,
+    mode_of,
+    read_batch,
+    read_json,
+)
+from meshq.core.protocol.message import Request, encode_request
+from meshq.core.registry.instances import Snapshot
+from meshq.core.subscriptions.routing import queues_to_activate
+from meshq.core.traffic.routing import MAX_ROUTES
+from meshq.core.traffic.sinks import ORDERING, Sink, as_plain, place_of
+from meshq.interfaces import Exchange, Publication
+from meshq.messaging.durable_publisher import Fate, Handover
 from meshq.messaging.sender import Sender
-from meshq.ports import Exchange, Publication
 
 PATH_PREFIX = b"/v1/publish/"
 

@@ -8,11 +8,11 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from meshq.core import topology
-from meshq.core.message import Request, encode_request
-from meshq.core.topology import Destination, call_destination, work_destination
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, encode_request
+from meshq.core.protocol.topology import Destination, call_destination, work_destination
+from meshq.interfaces import Broker, BrokerAway, Clock, Publication, Published
 from meshq.messaging.sender import Sender
-from meshq.ports import Broker, BrokerAway, Clock, Publication, Published
 from meshq.tasks import Tasks
 
 

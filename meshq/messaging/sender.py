@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Protocol
 
-from meshq.core.call import Call
+from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Code, Problem
-from meshq.core.instances import Snapshot
-from meshq.core.journal import Journal
-from meshq.core.routing import is_starting
-from meshq.core.topology import REPLIES, Destination, answered_service, delay_destination
-from meshq.ports import Broker, BrokerAway, Clock, Metrics, Spans
+from meshq.core.protocol.call import Call
+from meshq.core.protocol.topology import REPLIES, Destination, answered_service, delay_destination
+from meshq.core.registry.instances import Snapshot
+from meshq.core.traffic.routing import is_starting
+from meshq.interfaces import Broker, BrokerAway, Clock, Metrics, Spans
 
 logger = logging.getLogger(__name__)
 

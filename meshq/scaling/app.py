@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import uvloop
 
 from meshq import __version__, logs
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.amqp.management import RabbitStats
 from meshq.adapters.amqp.prometheus import RabbitPrometheus
 from meshq.adapters.clock import SystemClock
@@ -23,16 +23,16 @@ from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.adapters.tls import ServerFiles, load_server_files
-from meshq.core.instances import Instance, Snapshot
 from meshq.core.names import instance_id, parse_topic
+from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import ClusterFault
-from meshq.ports import Clock
+from meshq.interfaces import Clock
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment, parse_targets
 from meshq.scaling.external_metrics import why_not_served
-from meshq.scaling.figures import GAUGES, LABELS, rows
 from meshq.scaling.http import create_app
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.sampler import Leading, ListQueues, Sampler
+from meshq.scaling.signals import GAUGES, LABELS, rows
 from meshq.settings import BadSettings, SettingFault, noting, servers
 from meshq.settings.servers import ServerSettings, tls_files
 from meshq.tasks import Tasks, told_to_stop

@@ -15,13 +15,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from meshq.core.instances import Instance, State
 from meshq.core.names import BadName, check_service, parse_topic
+from meshq.core.registry.instances import Instance, State
 from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, Scale, ScalingSteps, planned, straight
-from meshq.core.scaling.values import EVERY
-from meshq.ports import Clock, RegistryAway
-from meshq.scaling.figures import Signals
+from meshq.core.scaling.model import EVERY
+from meshq.interfaces import Clock, RegistryAway
 from meshq.scaling.first_start import needs_first_start
+from meshq.scaling.signals import Signals
 from meshq.tasks import happens
 
 log = logging.getLogger(__name__)

@@ -21,9 +21,9 @@ from starlette.exceptions import HTTPException
 
 from meshq import web
 from meshq.core.names import BadName, check_service, parse_major, parse_topic, topic
-from meshq.scaling.figures import LABELS, Signals, labels, values, why_unknown
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.models import CamelCaseModel
+from meshq.scaling.signals import LABELS, Signals, labels, values, why_unknown
 
 GROUP = "external.metrics.k8s.io"
 VERSION = "v1beta1"

@@ -2,15 +2,15 @@
 
 Such a workload has no queues and no subscriptions, so no message can activate it. It needs one replica to create them.
 The topic exists as soon as that replica registers. From then on the ordinary decision applies, in which the idle time
-begins only when the replica is ready (core/scaling/decide.py). The registry is the only state, so a restart of
+begins only when the replica is ready (core/scaling/recommender.py). The registry is the only state, so a restart of
 `meshq signals` repeats nothing.
 """
 
 import logging
 from functools import lru_cache
 
-from meshq.core.continued import RETURN_WITHIN
-from meshq.scaling.figures import Signals
+from meshq.core.registry.recovery import RETURN_WITHIN
+from meshq.scaling.signals import Signals
 
 logger = logging.getLogger(__name__)
 

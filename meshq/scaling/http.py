@@ -10,8 +10,8 @@ from pydantic import BaseModel, Field
 from meshq import web
 from meshq.core.errors import Code, refuse
 from meshq.scaling import external_metrics
-from meshq.scaling.figures import Signals, why_missing
 from meshq.scaling.models import ScaleExplanation, ScaleStatus, explain, status
+from meshq.scaling.signals import Signals, why_missing
 
 
 class Readiness(BaseModel):

@@ -15,12 +15,12 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from meshq.core.errors import Code, refuse
-from meshq.core.maps import BadMap, MapReader
 from meshq.core.names import check_service, parse_major, topic
-from meshq.core.scaling.values import EVERY, ScalingPolicy
+from meshq.core.scaling.model import EVERY, ScalingPolicy
 from meshq.core.selectors import parse_selector
-from meshq.scaling.figures import Signal, Signals, desired, why_missing, why_unknown
+from meshq.core.validation import BadMap, MapReader
 from meshq.scaling.first_start import needs_first_start
+from meshq.scaling.signals import Signal, Signals, desired, why_missing, why_unknown
 from meshq.tasks import happens
 
 KEYS = ("service", "version")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from meshq.core.names import topic
-from meshq.core.scaling.values import DEFAULT_MAX
+from meshq.core.scaling.model import DEFAULT_MAX
 from meshq.scaling import GRPC_PORT
 
 METRIC = "meshq-desired-replicas"

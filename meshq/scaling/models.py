@@ -5,11 +5,11 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
+from meshq.core.registry.views import timestamp
+from meshq.core.scaling.model import Decision, Sample
 from meshq.core.scaling.policy import policy_as_json
-from meshq.core.scaling.values import Decision, Sample
 from meshq.core.units import rounded
-from meshq.core.views import timestamp
-from meshq.scaling.figures import ARRIVAL_RATE, OLDEST_AGE, SERVICE_SECONDS, Signal
+from meshq.scaling.signals import ARRIVAL_RATE, OLDEST_AGE, SERVICE_SECONDS, Signal
 
 
 class CamelCaseModel(BaseModel):

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from meshq.ports import Clock
+from meshq.interfaces import Clock
 from meshq.scaling.models import explain, status
 from meshq.scaling.sampler import Sampler
 from meshq.tasks import Tasks

@@ -15,16 +15,16 @@ from functools import partial
 from typing import TypeVar
 
 from meshq.core import names
-from meshq.core.continued import Continued
-from meshq.core.instances import Current, ServiceRecord, Snapshot, State
-from meshq.core.reports import Reported
-from meshq.core.scaling.values import EVERY, ScalingPolicy
-from meshq.ports import Announced, Clock, QueueStats, Registry, RegistryAway, Store, StoreAway
-from meshq.restoring import Restoring
-from meshq.scaling.agreeing import Agreeing
-from meshq.scaling.figures import Signal
-from meshq.scaling.sampling import Observation, Sampling
-from meshq.scaling.table import SignalTable
+from meshq.core.registry.instances import Current, ServiceRecord, Snapshot, State
+from meshq.core.registry.load_reports import Reported
+from meshq.core.registry.recovery import Continued
+from meshq.core.scaling.model import EVERY, ScalingPolicy
+from meshq.interfaces import Announced, Clock, QueueStats, Registry, RegistryAway, Store, StoreAway
+from meshq.registry_restore import Restoring
+from meshq.scaling.decision_table import SignalTable
+from meshq.scaling.replication import Agreeing
+from meshq.scaling.sample_builder import Observation, Sampling
+from meshq.scaling.signals import Signal
 from meshq.scaling.workloads import Topic, Wholes, topics, wholes
 from meshq.tasks import in_time
 
@@ -269,7 +269,7 @@ COMES_WITHIN = 60.0
 
 class Sleeping:
     """Tracks whether a service's current major version was scaled to zero by its signals. Such a version is asleep, not
-    retired, and calls wake it (core/current.py).
+    retired, and calls wake it (core/registry/current_version.py).
     """
 
     def __init__(self) -> None:

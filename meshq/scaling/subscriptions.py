@@ -1,4 +1,4 @@
-"""Attributes the events of subscriptions to the major versions that will consume them (core/event_routing.py).
+"""Attributes the events of subscriptions to the major versions that will consume them (core/subscriptions/routing.py).
 
 Events in an abandoned subscription do not count as work, because more replicas would not consume them either.
 """
@@ -7,12 +7,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from math import ceil
 
-from meshq.core import names, topology
-from meshq.core.event_routing import EventRoutes, StoppedVersions, Weights
-from meshq.core.instances import Snapshot
-from meshq.core.scaling.counting import FORGET_AFTER, Counters
-from meshq.core.topology import SubscriptionQueue
-from meshq.ports import QueueStats
+from meshq.core import names
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import SubscriptionQueue
+from meshq.core.registry.instances import Snapshot
+from meshq.core.scaling.counters import FORGET_AFTER, Counters
+from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions, Weights
+from meshq.interfaces import QueueStats
 
 ABANDONED_AFTER = 2
 """Consecutive samples in which a queue has no consumer while its version consumes other queues, after which the

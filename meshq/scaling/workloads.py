@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from meshq.core import names
-from meshq.core.current import current_major, replacing
-from meshq.core.instances import Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
-from meshq.core.scaling.values import Sample
+from meshq.core.registry.current_version import current_major, replacing
+from meshq.core.registry.instances import Instance, ServiceRecord, Snapshot, State
+from meshq.core.scaling.model import Sample
 
 THERE = frozenset({State.STARTING, State.READY, State.UNHEALTHY, State.PAUSED, State.SUSPECT})
 """The states that count as a replica. A draining instance does not: it will soon be gone."""

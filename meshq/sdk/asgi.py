@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Scope
 from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse, header
 from meshq.link.connection import LinkExchange
 from meshq.sdk.bodies import MAX_BODY
-from meshq.sdk.problem import handler_failed
+from meshq.sdk.errors import handler_failed
 
 logger = logging.getLogger(__name__)
 

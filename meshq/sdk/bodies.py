@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from meshq.sdk.problem import INVALID, UNPROCESSABLE, Problem, validation_summary
+from meshq.sdk.errors import INVALID, UNPROCESSABLE, Problem, validation_summary
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 from urllib.parse import unquote
 
 from meshq.core.http import HttpRequest
-from meshq.sdk.current import Nested
-from meshq.sdk.problem import REJECTED, UNPROCESSABLE, Problem
+from meshq.sdk.errors import REJECTED, UNPROCESSABLE, Problem
+from meshq.sdk.propagation import Nested
 from meshq.sdk.reply import by_name
 from meshq.sdk.times import Seconds
 from meshq.sdk.transport.loop_thread import LoopThread, running_loop

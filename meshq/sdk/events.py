@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.http import HttpResponse, header
 from meshq.sdk.bodies import JSON, encode
-from meshq.sdk.problem import MeshError
+from meshq.sdk.errors import MeshError
 
 BATCH = 500
 """The most events in one request."""

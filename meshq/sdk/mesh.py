@@ -8,14 +8,16 @@ from functools import partial
 from typing import Any, Self, TypeVar, Unpack, overload
 from weakref import WeakSet
 
-from meshq.core.cloudevents import percent_encoded
 from meshq.core.errors import Code
 from meshq.core.http import Headers, HttpRequest, HttpResponse, header
 from meshq.core.names import check_service
+from meshq.core.protocol.cloudevents import percent_encoded
 from meshq.sdk.bodies import decode
-from meshq.sdk.current import current, owed
+from meshq.sdk.errors import CallError, MeshError, error_of, mesh_error
 from meshq.sdk.events import Published, batches, fates
-from meshq.sdk.outgoing import (
+from meshq.sdk.propagation import current, owed
+from meshq.sdk.reply import as_answer
+from meshq.sdk.requests import (
     CallOptions,
     Options,
     SendOptions,
@@ -26,14 +28,12 @@ from meshq.sdk.outgoing import (
     merge_headers,
     segment,
 )
-from meshq.sdk.problem import CallError, MeshError, error_of, mesh_error
-from meshq.sdk.reply import as_answer
-from meshq.sdk.retrying import Retry, retrying
+from meshq.sdk.retry import Retry, retrying
 from meshq.sdk.ticket import Ticket
 from meshq.sdk.times import Seconds, seconds
-from meshq.sdk.transport import ways as reaching
+from meshq.sdk.transport import manager as reaching
 from meshq.sdk.transport.loop_thread import keep_inherited
-from meshq.sdk.transport.ways import SidecarConnection, Transport
+from meshq.sdk.transport.manager import SidecarConnection, Transport
 from meshq.sdk.views import ServiceView, view_of
 
 T = TypeVar("T")

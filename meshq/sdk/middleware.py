@@ -10,9 +10,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from meshq.core.http import HttpRequest
 from meshq.sdk.bodies import MAX_BODY
 from meshq.sdk.context import Context
-from meshq.sdk.current import within
+from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.problem import Problem
+from meshq.sdk.propagation import within
 
 CONTEXT = "meshq.context"
 """The key of a request's `Context` in its ASGI scope."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
 from meshq.core.http import HttpResponse, as_the_app_said, header
 from meshq.sdk.bodies import Invalid, decode
-from meshq.sdk.problem import AppError
+from meshq.sdk.errors import AppError
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar as DefaultedTypeVar

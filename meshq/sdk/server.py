@@ -26,13 +26,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED
 from meshq.sdk.asgi import HttpCall, http_scope, is_wsgi, lifespan
+from meshq.sdk.errors import CallError
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import call_in_context
-from meshq.sdk.problem import CallError
 from meshq.sdk.subscriptions import Subscription, subscribe
 from meshq.sdk.transport.link import LinkWay
 from meshq.sdk.transport.loop_thread import end_tasks
-from meshq.sdk.transport.ways import SidecarAddress, SidecarConnection
+from meshq.sdk.transport.manager import SidecarAddress, SidecarConnection
 
 logger = logging.getLogger(__name__)
 

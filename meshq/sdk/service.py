@@ -14,15 +14,15 @@ from starlette.routing import Match, Mount
 from starlette.types import Message, Receive, Scope, Send
 
 from meshq.core.http import header
-from meshq.core.known_subscriptions import EVENTS_PATH
 from meshq.core.names import check_service, parse_event, parse_version
-from meshq.core.subscription_parsing import check_name, parse_pattern, parse_start
-from meshq.core.subscriptions import Mode
+from meshq.core.subscriptions.model import Mode
+from meshq.core.subscriptions.parser import check_name, parse_pattern, parse_start
+from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk import context, server
 from meshq.sdk.asgi import LINK
+from meshq.sdk.errors import Problem, handler_failed, intended_problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import CONTEXT, call_in_context, problem_response
-from meshq.sdk.problem import Problem, handler_failed, intended_problem
 from meshq.sdk.subscriptions import EventHandler, Function, Subscription, Upgrade, plan_subscriptions, subscribe
 
 logger = logging.getLogger(__name__)

@@ -18,11 +18,11 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.routing import APIRoute
 from pydantic import BeforeValidator
 
-from meshq.core.known_subscriptions import EVENTS_PATH
-from meshq.core.subscription_parsing import name_of
-from meshq.core.subscriptions import Mode, Pattern
+from meshq.core.subscriptions.model import Mode, Pattern
+from meshq.core.subscriptions.parser import name_of
+from meshq.core.subscriptions.records import EVENTS_PATH
+from meshq.sdk.errors import INVALID, CallError, Problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.problem import INVALID, CallError, Problem
 
 logger = logging.getLogger(__name__)
 

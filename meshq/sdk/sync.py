@@ -5,8 +5,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
+from meshq.sdk.errors import MeshError
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.problem import MeshError
 from meshq.sdk.reply import Body
 from meshq.sdk.ticket import Ticket
 from meshq.sdk.times import Seconds

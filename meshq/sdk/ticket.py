@@ -7,10 +7,10 @@ from urllib.parse import quote
 
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, header
-from meshq.sdk.problem import APP_ERROR, AppError, CallError, error_of, mesh_error
+from meshq.sdk.errors import APP_ERROR, AppError, CallError, error_of, mesh_error
 from meshq.sdk.reply import Body, as_answer
 from meshq.sdk.times import Seconds, seconds
-from meshq.sdk.transport.ways import Transport
+from meshq.sdk.transport.manager import Transport
 
 FIRST_LOOK, LONGEST_LOOK = 0.02, 1.0
 """Seconds between polls; each pause is 1.5 times the previous one."""

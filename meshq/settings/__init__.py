@@ -9,8 +9,8 @@ from base64 import b32encode
 from dataclasses import replace
 
 from meshq.core import names
-from meshq.settings.rules import load
-from meshq.settings.values import USUAL_DNS_PORT, BadSettings, SettingFault, Settings, noting
+from meshq.settings.loader import load
+from meshq.settings.model import USUAL_DNS_PORT, BadSettings, SettingFault, Settings, noting
 
 __all__ = [
     "EXIT_BAD_SETTINGS",

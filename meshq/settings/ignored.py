@@ -5,8 +5,8 @@ import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING, fields
 
-from meshq.settings.rules import OTHERS, VARIABLES, closest_variable, meshq_variables, variable_of
-from meshq.settings.values import SettingFault, Settings
+from meshq.settings.loader import OTHERS, VARIABLES, closest_variable, meshq_variables, variable_of
+from meshq.settings.model import SettingFault, Settings
 
 logger = logging.getLogger(__name__)
 

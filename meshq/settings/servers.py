@@ -5,8 +5,8 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from meshq.settings.ignored import TLS, log_warnings, unused_variables
-from meshq.settings.rules import read_values, unreadable
-from meshq.settings.values import BadSettings, SettingFault
+from meshq.settings.loader import read_values, unreadable
+from meshq.settings.model import BadSettings, SettingFault
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,20 +12,20 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from meshq.testing.loop_time import StandsStill as StandsStill
-    from meshq.testing.loop_time import run as run
     from meshq.testing.mesh import TestMesh as TestMesh
     from meshq.testing.messages import Dead as Dead
     from meshq.testing.messages import Message as Message
     from meshq.testing.sync import SyncTestMesh as SyncTestMesh
+    from meshq.testing.virtual_time import StandsStill as StandsStill
+    from meshq.testing.virtual_time import run as run
 
 _WHERE = {
     "Dead": "messages",
     "Message": "messages",
-    "StandsStill": "loop_time",
+    "StandsStill": "virtual_time",
     "SyncTestMesh": "sync",
     "TestMesh": "mesh",
-    "run": "loop_time",
+    "run": "virtual_time",
 }
 
 __all__ = ["Dead", "Message", "StandsStill", "SyncTestMesh", "TestMesh", "run"]

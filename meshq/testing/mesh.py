@@ -11,22 +11,22 @@ from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar, overload
 from unittest.mock import ANY
 
-from meshq.control.dead.views import read_delivery
+from meshq.control.dead_letters.views import read_delivery
 from meshq.core.names import check_service, topic
-from meshq.core.topology import dead_queue
+from meshq.core.protocol.topology import dead_queue
 from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode
+from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
-from meshq.sdk.problem import Problem
 from meshq.sdk.server import served_by_test
 from meshq.sdk.service import Service
 from meshq.sdk.sync import SyncMesh
 from meshq.sdk.times import Seconds
 from meshq.sdk.times import seconds as number_of
 from meshq.sdk.transport.loop_thread import LoopThread
-from meshq.testing.loop_time import LoopTime, StandsStill
+from meshq.testing.instance import DOMAIN, AppFault, RunningInstance, SharedParts
 from meshq.testing.messages import Dead, Message, dead
-from meshq.testing.unit import DOMAIN, AppFault, RunningInstance, SharedParts
+from meshq.testing.virtual_time import LoopTime, StandsStill
 
 T = TypeVar("T")
 

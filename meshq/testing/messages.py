@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 from starlette.routing import compile_path
 
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.dead import Letter
 from meshq.core.http import HttpRequest, header
-from meshq.core.message import Request
-from meshq.core.message import decode as decode_messages
 from meshq.core.names import parse_topic
-from meshq.core.topology import delayed_event_topic, destination, read_name
-from meshq.ports import Publication, Published
+from meshq.core.protocol.dead_letters import Letter
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import decode as decode_messages
+from meshq.core.protocol.topology import delayed_event_topic, destination, read_name
+from meshq.interfaces import Publication, Published
 from meshq.sdk.bodies import Invalid, decode
 from meshq.sdk.operation import parse
 

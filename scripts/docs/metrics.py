@@ -11,8 +11,8 @@ from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.metrics import EVENTS, WITH_REASON, SignalMetrics
-from meshq.ports import Metrics
-from meshq.scaling.figures import GAUGES, LABELS
+from meshq.interfaces import Metrics
+from meshq.scaling.signals import GAUGES, LABELS
 from meshq.settings import load
 from meshq_sidecar.app import Sidecar
 from scripts.docs.reference import ROOT, table
@@ -95,7 +95,7 @@ seconds, sizes in bytes. What is not known has no series; it is never 0.
 
 A sidecar counts at most 2,000 combinations of labels of one metric; those beyond have the value `other`.
 
-[broker-config/monitoring/](../broker-config/monitoring/) has a configuration of Prometheus that finds them in Kubernetes, alert rules that say
+[deploy/monitoring/](../deploy/monitoring/) has a configuration of Prometheus that finds them in Kubernetes, alert rules that say
 what to do, and two dashboards for Grafana (Dashboards, New, Import).
 
 ## A sidecar

@@ -19,16 +19,16 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic_core import PydanticUndefined
 
 from meshq.core.names import EventAddress, Version
-from meshq.core.policy import RetryPolicy
-from meshq.core.scaling.values import DURATIONS, ScalingPolicy
+from meshq.core.registry.route_policy import RetryPolicy
+from meshq.core.scaling.model import DURATIONS, ScalingPolicy
 from meshq.core.selectors import Address
-from meshq.core.subscriptions import Subscription
+from meshq.core.subscriptions.model import Subscription
 from meshq.core.units import show_duration_ms
 from meshq.dev import meshfile
 from meshq.dev.sidecars import FOR_ALL_SIDECARS
-from meshq.settings import rules
+from meshq.settings import loader as rules
+from meshq.settings.model import Settings
 from meshq.settings.servers import ServerSettings
-from meshq.settings.values import Settings
 from scripts.docs.variables import OTHERS
 
 ROOT = Path(__file__).parents[2]
@@ -38,8 +38,8 @@ MESH_YAML = ROOT / "docs" / "mesh-yaml.md"
 READERS = {
     "meshq/settings/servers.py": ("control", "signals"),
     "meshq/control/": ("control",),
-    "meshq/cli/control.py": ("control",),
-    "meshq/cli/programs.py": (),  # a gateway reads all settings of a sidecar
+    "meshq/cli/commands/control.py": ("control",),
+    "meshq/cli/commands/serve.py": (),  # a gateway reads all settings of a sidecar
     "meshq/scaling/": ("signals",),
     "meshq/sdk/": ("SDK",),
     "meshq/cli/": ("command line",),
@@ -153,7 +153,7 @@ def readers() -> dict[str, list[str]]:
     for source in sorted((ROOT / "meshq").rglob("*.py")):
         place = source.relative_to(ROOT).as_posix()
         programs = next((programs for prefix, programs in READERS.items() if place.startswith(prefix)), ())
-        if place != "meshq/settings/rules.py":
+        if place != "meshq/settings/loader.py":
             for variable in _named(source):
                 found[variable].update(programs)
     found["MESHQ_CONFIG"].add("sidecar")  # rules.py reads it, which names all the others too

@@ -9,15 +9,16 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import core_schema
 
-from meshq.core import sinks, subscription_parsing
-from meshq.core.subscriptions import Mode
+from meshq.core.subscriptions import parser as subscription_parsing
+from meshq.core.subscriptions.model import Mode
+from meshq.core.traffic import sinks
 from meshq.dev.meshfile import MeshFile
 from meshq.formats.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SCHEMA, AccessPolicy
 from meshq.formats.route_policy import Retry, RoutePolicy
 from meshq.formats.types import Size
 from meshq.gateway.config import GatewayFile
-from meshq.settings.rules import RULES, camel_case, variable_of
-from meshq.settings.values import Settings
+from meshq.settings.loader import RULES, camel_case, variable_of
+from meshq.settings.model import Settings
 from scripts.docs.reference import ROOT, meanings
 
 Schema = dict[str, Any]

@@ -1,4 +1,4 @@
-"""`make screenshots`: docs/dashboard/*.png, of the example shop after some faults were made in it.
+"""`make screenshots`: docs/images/*.png, of the example shop after some faults were made in it.
 
 The pictures show what the dashboard is for, so there is a service more, which is paused and has mail to send, and some
 calls were refused.
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Page
 
 SHOP = ROOT / "examples" / "shop"
-FOLDER = ROOT / "docs" / "dashboard"
+FOLDER = ROOT / "docs" / "images"
 WIDE = {"width": 1280, "height": 800}
 MAIL = "\n  - {service: mail, version: 1.0.0, command: python3 orders.py, health: /healthz}\n"
 LOOKED_AT_MS = 60_000
@@ -47,7 +47,7 @@ def _take(dev: Dev, page: "Page") -> None:
         page.wait_for_timeout(LOOKED_AT_MS / 40)
     letter = ask(dev.control, "GET", "/v1/dead/orders.v1").body[0]["id"]
     pages = {
-        "now": "",
+        "overview": "",
         "queues": "queues",
         "topic": "topic/orders.v1",
         "message": f"message/{letter}",
@@ -66,7 +66,7 @@ def _take(dev: Dev, page: "Page") -> None:
 
 def _save(page: "Page", name: str) -> None:
     page.screenshot(path=FOLDER / f"{name}.png")
-    print(f"docs/dashboard/{name}.png")
+    print(f"docs/images/{name}.png")
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             except OSError as error:
                 sys.exit(f"meshq-sidecar {words[0]}: the sidecar does not answer: {error}")
         gc.disable()  # imports make little garbage; `run` turns the collector on again
-        from meshq_sidecar.program import run  # imported late, so that a wrong setting is reported at once
+        from meshq_sidecar.runner import run  # imported late, so that a wrong setting is reported at once
 
     sys.exit(run(settings))
 

@@ -9,59 +9,59 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.http.client import LOCALHOST, Client
 from meshq.adapters.http.probe import probe
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
-from meshq.adapters.picture_file import PictureFile, cache_folder
+from meshq.adapters.snapshot_cache import PictureFile, cache_folder
 from meshq.core import names
-from meshq.core.instances import Load, Snapshot, State
-from meshq.core.pace import FIRST, Pace
-from meshq.core.reports import Report, Unready, bounded
-from meshq.core.routing import awaited
-from meshq.core.sizes import Unread
-from meshq.core.topology import is_partition
+from meshq.core.protocol.topology import is_partition
+from meshq.core.registry.instances import Load, Snapshot, State
+from meshq.core.registry.load_reports import Report, Unready, bounded
+from meshq.core.traffic.adaptive_concurrency import FIRST, Pace
+from meshq.core.traffic.limits import Unread
+from meshq.core.traffic.routing import awaited
 from meshq.dns.resolv import DNS_PORT, upstream
 from meshq.dns.server import DnsServer, system_resolv_conf
-from meshq.messaging.calling import Caller
+from meshq.interfaces import Broker, BrokerState, Clock, Registry, Spans, Store
+from meshq.messaging.activator import Waking
+from meshq.messaging.caller import Caller
+from meshq.messaging.durable_publisher import Handover
 from meshq.messaging.events import Publishing
-from meshq.messaging.handover import Handover
 from meshq.messaging.sender import Backlog, Sender
-from meshq.messaging.waking import Waking
-from meshq.ports import Broker, BrokerState, Clock, Registry, Spans, Store
 from meshq.settings import Settings
 from meshq.tasks import Tasks, in_time
 from meshq_sidecar.api import access_log
-from meshq_sidecar.api.listening import Listening, SidecarPorts, has_ipv6_loopback
-from meshq_sidecar.api.questions import Questions, TapApi, TraceApi
+from meshq_sidecar.api.debug import Questions, TapApi, TraceApi
+from meshq_sidecar.api.listeners import Listening, SidecarPorts, has_ipv6_loopback
 from meshq_sidecar.api.requests import Requests
 from meshq_sidecar.api.routes import Admin, OwnApi
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.drain import Drain
+from meshq_sidecar.inbound.app_client import LocalApp
 from meshq_sidecar.inbound.capacity import CALLS_AHEAD, Capacity, Easing, prefetch_of
 from meshq_sidecar.inbound.durable import DurableMessages
-from meshq_sidecar.inbound.ended_majors import EndedMajors
-from meshq_sidecar.inbound.handling import Common
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN, OncePerKey
+from meshq_sidecar.inbound.job import Identity, Intake, OwnPolicy
 from meshq_sidecar.inbound.links import Links
-from meshq_sidecar.inbound.local_app import LocalApp
-from meshq_sidecar.inbound.own_queues import OwnQueues
-from meshq_sidecar.inbound.received import Identity, Intake, OwnPolicy
+from meshq_sidecar.inbound.pipeline import Common
+from meshq_sidecar.inbound.queues import OwnQueues
+from meshq_sidecar.inbound.request_reply import IncomingCalls
 from meshq_sidecar.inbound.results import Results
-from meshq_sidecar.inbound.settling import Settler
-from meshq_sidecar.inbound.waited import IncomingCalls
+from meshq_sidecar.inbound.settlement import Settler
+from meshq_sidecar.inbound.shovel import EndedMajors
 from meshq_sidecar.membership.health import AppHealth, Probed
-from meshq_sidecar.membership.place import Membership
-from meshq_sidecar.outbound.entry import Outbound
-from meshq_sidecar.outbound.names import Naming, zone_of
+from meshq_sidecar.membership.membership import Membership
 from meshq_sidecar.outbound.passthrough import PassThrough
-from meshq_sidecar.outbound.spooling import SpoolForwarder
-from meshq_sidecar.subscriptions.leftovers import Leftovers
-from meshq_sidecar.subscriptions.subscriptions import Subscriptions
+from meshq_sidecar.outbound.proxy import Outbound
+from meshq_sidecar.outbound.resolver import Naming, zone_of
+from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
+from meshq_sidecar.subscriptions.manager import Subscriptions
+from meshq_sidecar.subscriptions.orphans import Leftovers
 
 logger = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from urllib.parse import parse_qs
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Carried, HttpResponse, as_json
 from meshq.core.units import parse_duration_ms
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from meshq.tasks import Tasks, happens
 from meshq_sidecar.inbound.durable import DurableMessages
-from meshq_sidecar.inbound.waited import IncomingCalls
+from meshq_sidecar.inbound.request_reply import IncomingCalls
 
 logger = logging.getLogger(__name__)
 

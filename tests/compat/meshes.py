@@ -6,8 +6,8 @@ from pathlib import Path
 
 from benchmarks.measure import Host, run_client
 from benchmarks.vhosts import new_vhost
-from meshq.core import topology
-from meshq.core.definitions import objects
+from meshq.core.acl.definitions import objects
+from meshq.core.protocol import topology
 from tests.compat.programs import PYTHON
 from tests.support.processes import embedded_mesh
 from tests.support.servers.find import any_rabbitmq, any_redis
@@ -41,5 +41,5 @@ def on_rabbitmq(sidecars: Sequence[Mapping[str, str]], folder: Path, env: Mappin
             process.start()
             stack.callback(process.stop)
         _, pika = stack.enter_context(new_vhost(cluster))
-        stack.enter_context(Host.process("benchmarks.floor", "serve", pika, says="ready"))
-        yield lambda: run_client("floor", ["benchmarks.floor", "call", pika], 1, 1.0, {}).p50_ms or 0.0
+        stack.enter_context(Host.process("benchmarks.baseline", "serve", pika, says="ready"))
+        yield lambda: run_client("floor", ["benchmarks.baseline", "call", pika], 1, 1.0, {}).p50_ms or 0.0

@@ -10,7 +10,7 @@ import trustme
 
 from meshq.adapters.http.server import Server
 from meshq.core.http import HttpResponse
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.servers.kubernetes import Cluster
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port
 

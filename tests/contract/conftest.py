@@ -1,4 +1,4 @@
-"""Fixtures of the contract suites, which test every behaviour of meshq.ports on each adapter that implements it.
+"""Fixtures of the contract suites, which test every behaviour of meshq.interfaces on each adapter that implements it.
 
 A test is a coroutine function. It gets a backend, which creates clients of one broker, registry or store. The clients
 are closed in the test's event loop when the test ends.

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from meshq.core.topology import work_queue
+from meshq.core.protocol.topology import work_queue
 from tests.fault.checker import Report
 from tests.fault.durable_load import (
     SELDOM,

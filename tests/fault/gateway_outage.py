@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from meshq.messaging.waited import MAX_WAITING
+from meshq.messaging.request_reply import MAX_WAITING
 from tests.support.http_tools import connected
 from tests.support.processes.pods import PATIENCE, ask, mesh
 from tests.support.servers.nginx import nginx

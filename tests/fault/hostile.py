@@ -18,9 +18,9 @@ from pika import frame, spec
 from pika.exceptions import AMQPError
 
 from meshq.adapters.redis.scripts import Keys
-from meshq.core import topology
-from meshq.core.message import CONTENT_TYPE
-from meshq.core.rights import COMMANDS
+from meshq.core.acl.permissions import COMMANDS
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import CONTENT_TYPE
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from meshq.core.errors import Refused
-from meshq.core.topology import read_name
+from meshq.core.protocol.topology import read_name
 from meshq.scaling.keda import KedaScaler
 from tests.support.harness import AppRequest, Harness, Pod, Response
 from tests.support.operations import Event, Week

@@ -12,7 +12,7 @@ from pathlib import Path
 import uvloop
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.ports import Spooled
+from meshq.interfaces import Spooled
 from tests.support.spools import publication
 
 AT_ONCE = 64

@@ -14,7 +14,7 @@ from meshq.adapters.amqp.probe import probe_broker
 from meshq.adapters.amqp.publisher import WINDOW_BYTES, WINDOW_MESSAGES
 from meshq.adapters.amqp.url import parse
 from meshq.adapters.clock import SystemClock
-from meshq.ports import BrokerAway, BrokerState, Delivery, Published
+from meshq.interfaces import BrokerAway, BrokerState, Delivery, Published
 from tests.contract.broker.backends import Recorder, eventually, message, published, queue
 from tests.support.harness import Harness
 from tests.support.servers.find import own_rabbitmq

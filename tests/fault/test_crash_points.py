@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import DeadLetter, decode
-from meshq.ports import Delivery, Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, decode
+from meshq.interfaces import Delivery, Publication
 from tests.support.harness import AppRequest, Harness, Pod, Response
 
 SENDER, RECEIVER = "checkout", "orders"

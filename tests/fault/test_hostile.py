@@ -15,9 +15,9 @@ from urllib.parse import quote
 import pytest
 import redis
 
-from meshq.core import topology
 from meshq.core.names import OPERATOR
-from meshq.core.policy import Policy
+from meshq.core.protocol import topology
+from meshq.core.registry.route_policy import Policy
 from tests.fault.deployment import lasting
 from tests.fault.hostile import NAME, OfBroker, OfRedis
 from tests.support.processes.pods import Pod, mesh

@@ -12,7 +12,7 @@ import pytest
 from meshq.adapters.http.connection import LARGE, READ_AHEAD, Connection
 from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.fakes.doubles import turn
 from tests.support.http_tools import (
     LOOPS,

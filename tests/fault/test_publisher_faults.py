@@ -11,8 +11,8 @@ import uvloop
 from meshq.adapters.amqp import publisher
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.core.topology import CALLS, Binding, Queue, Topology
-from meshq.ports import Published
+from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
+from meshq.interfaces import Published
 from tests.contract.broker.backends import SECONDS, eventually, message, published, queue
 from tests.fault.deployment import leaders, wait_kept
 from tests.support.servers.processes import LOOPBACK

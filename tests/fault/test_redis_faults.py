@@ -13,10 +13,10 @@ import uvloop
 
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.idempotency import Key
-from meshq.core.instances import Instance, Load, Snapshot, State
+from meshq.core.delivery.idempotency import Key
 from meshq.core.names import parse_version
-from meshq.ports import OnceState, RegistryAway, StoreAway
+from meshq.core.registry.instances import Instance, Load, Snapshot, State
+from meshq.interfaces import OnceState, RegistryAway, StoreAway
 from tests.fault.proxy import proxies
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.redis import RedisDatabases

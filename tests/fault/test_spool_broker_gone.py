@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.message import Request, decode
-from meshq.ports import Delivery
+from meshq.core.protocol.message import Request, decode
+from meshq.interfaces import Delivery
 from tests.support.harness import Harness
 from tests.support.servers.rabbitmq import Cluster
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.ports import Spooled
+from meshq.interfaces import Spooled
 from tests.contract.broker.backends import eventually
 from tests.support.servers.requirements import MissingRequirement, require_root
 from tests.support.spools import appended, filled, ids, left, life, publication, taken

@@ -69,12 +69,12 @@ OWNERS = {
     "opentelemetry": ("meshq.adapters.tracing",),
     "yaml": ("meshq.kube.manifest",),
     "cryptography": ("meshq.kube.certificates",),
-    "jwt": ("meshq.gateway.tokens",),
+    "jwt": ("meshq.gateway.jwt_auth",),
     "textual": ("meshq.cli.top",),
 }
 """The folder or file that owns an outside library."""
 
-LOW = ("meshq.core", "meshq.ports", "meshq.tasks")
+LOW = ("meshq.core", "meshq.interfaces", "meshq.tasks")
 SHARED = (
     *LOW,
     "meshq.dns",
@@ -82,7 +82,7 @@ SHARED = (
     "meshq.link",
     "meshq.logs",
     "meshq.messaging",
-    "meshq.restoring",
+    "meshq.registry_restore",
     "meshq.settings",
 )
 """What every program builds on."""
@@ -91,15 +91,15 @@ MAY = {
     "meshq.tasks": (),
     "meshq.extras": (),
     "meshq.logs": (),
-    "meshq.ports": ("meshq.core",),
+    "meshq.interfaces": ("meshq.core",),
     "meshq.settings": ("meshq.core",),
     "meshq.formats": ("meshq.core", "meshq.settings"),
-    "meshq.restoring": LOW,
+    "meshq.registry_restore": LOW,
     "meshq.dns": LOW,
     "meshq.link": LOW,
     "meshq.messaging": LOW,
     "meshq.adapters.amqp": LOW,
-    "meshq.adapters.choose": (*LOW, "meshq.adapters"),
+    "meshq.adapters.factory": (*LOW, "meshq.adapters"),
     "meshq.adapters.embedded": (*LOW, "meshq.adapters.lock", "meshq.adapters.sqlite"),
     "meshq.adapters.keda_grpc": (*LOW, "meshq.adapters.keda_proto", "meshq.adapters.tls"),
     "meshq.adapters.spool": (*LOW, "meshq.adapters.lock", "meshq.adapters.sqlite"),
@@ -131,7 +131,7 @@ ROOTS = (
     "meshq.testing",
     "meshq_sidecar.__main__",
     "meshq_sidecar.app",
-    "meshq_sidecar.program",
+    "meshq_sidecar.runner",
 )
 """They put programs together, so they may import everything, and nothing but another of them imports them."""
 
@@ -211,7 +211,7 @@ def test_sidecar_imports_neither_pydantic_nor_a_web_framework() -> None:
         if module not in reached:
             reached.add(module)
             pending += [found.imported for found in imports() if found.importer == module]
-    assert "meshq.core.policy_codec" in reached
+    assert "meshq.core.registry.route_policy_codec" in reached
     assert [module for module in reached if within(module, "pydantic", "pydantic_core", "fastapi", "starlette")] == []
 
 
@@ -223,27 +223,27 @@ def test_the_tables_name_what_there_is() -> None:
 @pytest.mark.parametrize(
     ("importer", "imported", "allowed"),
     [
-        ("meshq.core.routing", "meshq.core.names", True),
-        ("meshq.core.routing", "meshq.ports", False),
-        ("meshq.ports", "meshq.core.http", True),
-        ("meshq.ports", "meshq.adapters.amqp.broker", False),
-        ("meshq.messaging.waited", "meshq.adapters.amqp.broker", False),
-        ("meshq.messaging.calling", "meshq.messaging.handover", True),
-        ("meshq.settings", "meshq.settings.rules", True),
-        ("meshq.settings", "meshq.messaging.waited", False),
+        ("meshq.core.traffic.routing", "meshq.core.names", True),
+        ("meshq.core.traffic.routing", "meshq.interfaces", False),
+        ("meshq.interfaces", "meshq.core.http", True),
+        ("meshq.interfaces", "meshq.adapters.amqp.broker", False),
+        ("meshq.messaging.request_reply", "meshq.adapters.amqp.broker", False),
+        ("meshq.messaging.caller", "meshq.messaging.durable_publisher", True),
+        ("meshq.settings", "meshq.settings.loader", True),
+        ("meshq.settings", "meshq.messaging.request_reply", False),
         ("meshq.adapters.amqp.broker", "meshq.adapters.amqp.frames", True),
         ("meshq.adapters.amqp.broker", "meshq.adapters.redis.registry", False),
         ("meshq.adapters.embedded.broker", "meshq.adapters.lock", True),
-        ("meshq.adapters.amqp.broker", "meshq_sidecar.inbound.waited", False),
-        ("meshq_sidecar.inbound.waited", "meshq_sidecar.inbound.received", True),
-        ("meshq_sidecar.inbound.waited", "meshq_sidecar.outbound.entry", False),
-        ("meshq_sidecar.inbound.waited", "meshq.adapters.amqp.broker", False),
-        ("meshq_sidecar.inbound.waited", "meshq_sidecar.app", False),
+        ("meshq.adapters.amqp.broker", "meshq_sidecar.inbound.request_reply", False),
+        ("meshq_sidecar.inbound.request_reply", "meshq_sidecar.inbound.job", True),
+        ("meshq_sidecar.inbound.request_reply", "meshq_sidecar.outbound.proxy", False),
+        ("meshq_sidecar.inbound.request_reply", "meshq.adapters.amqp.broker", False),
+        ("meshq_sidecar.inbound.request_reply", "meshq_sidecar.app", False),
         ("meshq_sidecar.app", "meshq.adapters.http.server", True),
-        ("meshq.control.api", "meshq.gateway.edge", False),
-        ("meshq.gateway.edge", "meshq.control.api", False),
-        ("meshq.control.api", "meshq.messaging.waited", True),
-        ("meshq.cli.call", "meshq.control.app", True),
+        ("meshq.control.api", "meshq.gateway.proxy", False),
+        ("meshq.gateway.proxy", "meshq.control.api", False),
+        ("meshq.control.api", "meshq.messaging.request_reply", True),
+        ("meshq.cli.commands.call", "meshq.control.app", True),
     ],
 )
 def test_the_arrows(importer: str, imported: str, allowed: bool) -> None:
@@ -251,6 +251,8 @@ def test_the_arrows(importer: str, imported: str, allowed: bool) -> None:
 
 
 def test_imports_are_found_wherever_they_are_written() -> None:
-    text = "import os.path\ndef f():\n    from meshq.core import names, errors\n    from meshq.ports import Broker\n"
+    text = (
+        "import os.path\ndef f():\n    from meshq.core import names, errors\n    from meshq.interfaces import Broker\n"
+    )
     found = [i.imported for i in imports_of("x", text, "x.py")]
-    assert found == ["os.path", "meshq.core.names", "meshq.core.errors", "meshq.ports"]
+    assert found == ["os.path", "meshq.core.names", "meshq.core.errors", "meshq.interfaces"]

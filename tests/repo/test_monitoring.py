@@ -1,4 +1,4 @@
-"""broker-config/monitoring/: alert rules and dashboards ask only for metrics and labels that are served."""
+"""deploy/monitoring/: alert rules and dashboards ask only for metrics and labels that are served."""
 
 import re
 import subprocess

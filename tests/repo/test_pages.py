@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from meshq.settings.rules import OTHERS
-from meshq.settings.values import Settings
+from meshq.settings.loader import OTHERS
+from meshq.settings.model import Settings
 from scripts.docs import metrics, reference
 from tests.support import EXTENDED_MARKS, ROOT
 

@@ -15,7 +15,7 @@ from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.yaml_file import Document
 from meshq.gateway import config
 from meshq.settings import SettingFault
-from meshq.settings.rules import RULES, camel_case, read_values
+from meshq.settings.loader import RULES, camel_case, read_values
 from scripts.docs import schemas
 from tests.support import ROOT
 

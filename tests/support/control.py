@@ -2,13 +2,14 @@
 
 from typing import Any
 
-from meshq.core import dead, topology
-from meshq.core.instances import Instance, ServiceRecord, State
-from meshq.core.known_subscriptions import Known
-from meshq.core.message import DeadLetter, Request, encode_dead_letter, encode_request
 from meshq.core.names import parse_version
-from meshq.core.subscriptions import Subscription, declarations
-from meshq.ports import Publication
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, Request, encode_dead_letter, encode_request
+from meshq.core.registry.instances import Instance, ServiceRecord, State
+from meshq.core.subscriptions.model import Subscription, declarations
+from meshq.core.subscriptions.records import Known
+from meshq.interfaces import Publication
 from tests.support.harness import Harness
 
 SECRET, OLD_SECRET = "0123456789abcdef-new", "0123456789abcdef-old"

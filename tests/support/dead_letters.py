@@ -3,9 +3,9 @@
 from datetime import UTC, datetime
 from typing import Any
 
-from meshq.core import dead
-from meshq.core.dead import Letter
-from meshq.core.message import (
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol.dead_letters import Letter
+from meshq.core.protocol.message import (
     CONTENT_TYPE,
     DeadLetter,
     Request,

@@ -17,9 +17,9 @@ import dns.rdatatype
 import dns.rrset
 
 from meshq.adapters.clock import SystemClock
-from meshq.core.instances import EMPTY, Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
-from meshq.dns.forwarding import Forwarder
+from meshq.core.registry.instances import EMPTY, Instance, ServiceRecord, Snapshot, State
+from meshq.dns.forwarder import Forwarder
 from meshq.dns.resolv import Zone
 from meshq.dns.server import DnsServer
 

@@ -11,7 +11,7 @@ from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.gateway import config
 from meshq.gateway.app import Gateway
-from meshq.ports import HttpHandler
+from meshq.interfaces import HttpHandler
 from meshq.settings import Settings, load, with_instance
 from meshq_sidecar.app import Sidecar
 from tests.support.fakes.doubles import until

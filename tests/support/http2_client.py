@@ -12,7 +12,7 @@ from meshq.adapters.http.connection import Guest
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import Limits
 from meshq.core.http import Headers
-from meshq.ports import HttpHandler
+from meshq.interfaces import HttpHandler
 from tests.support.http_tools import Answer, MemoryOwner, MemoryTransport
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)

@@ -11,8 +11,8 @@ import uvloop
 from meshq.adapters.http.connection import Connection, Http2
 from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpResponse, header
-from meshq.core.sizes import Memory, Unread
-from meshq.ports import Exchange, HttpHandler
+from meshq.core.traffic.limits import Memory, Unread
+from meshq.interfaces import Exchange, HttpHandler
 
 LOOPS = [pytest.param(uvloop.run, id="uvloop"), pytest.param(asyncio.run, id="asyncio", marks=pytest.mark.long)]
 """The sidecar runs on uvloop. In `make test`, the harness covers asyncio's own event loop."""

@@ -1,4 +1,4 @@
-"""The alert rules and dashboard queries in broker-config/monitoring."""
+"""The alert rules and dashboard queries in deploy/monitoring."""
 
 import json
 from typing import Any
@@ -7,7 +7,7 @@ from ruamel.yaml import YAML
 
 from tests.support import ROOT
 
-FOLDER = ROOT / "broker-config" / "monitoring"
+FOLDER = ROOT / "deploy" / "monitoring"
 
 
 def rules() -> list[dict[str, Any]]:

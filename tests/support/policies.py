@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from meshq.core.policy import Policy
+from meshq.core.registry.route_policy import Policy
 from meshq.formats.access_policy import AccessPolicy, parse_access_policy
 from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.yaml_file import Document

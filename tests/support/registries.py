@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.core.policy import Policy
-from meshq.ports import RegistryAway
+from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import RegistryAway
 from tests.support.servers.processes import wait_for
 
 T = TypeVar("T")

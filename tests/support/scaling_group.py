@@ -4,10 +4,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from meshq.core.scaling import words
-from meshq.core.scaling.decide import advance
-from meshq.core.scaling.memory import START, ScalingHistory
-from meshq.core.scaling.values import EVERY, Decision, Sample, ScalingPolicy
+from meshq.core.scaling import explain as words
+from meshq.core.scaling.history import START, ScalingHistory
+from meshq.core.scaling.model import EVERY, Decision, Sample, ScalingPolicy
+from meshq.core.scaling.recommender import advance
 
 BEGIN = 1000.0
 NOTHING = Sample(

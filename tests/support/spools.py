@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.core.topology import CALLS
-from meshq.ports import Publication, Spooled, SpoolRecord
+from meshq.core.protocol.topology import CALLS
+from meshq.interfaces import Publication, Spooled, SpoolRecord
 from tests.contract.broker.backends import Recorder
 
 T = TypeVar("T")

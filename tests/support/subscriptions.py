@@ -1,7 +1,7 @@
 """Builds the broker topology of a subscription, for tests that declare it without a sidecar."""
 
-from meshq.core.subscriptions import Mode, Pattern, Subscription, declarations
-from meshq.core.topology import Topology
+from meshq.core.protocol.topology import Topology
+from meshq.core.subscriptions.model import Mode, Pattern, Subscription, declarations
 
 
 def subscription_topology(service: str, name: str, source: str, mode: Mode = Mode.SHARED) -> Topology:

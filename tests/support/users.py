@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import redis
 
 from meshq.core.names import OPERATOR
-from meshq.kube.access import Passwords, on_broker, on_redis, redis_user
+from meshq.kube.access_policy import Passwords, on_broker, on_redis, redis_user
 from tests.support.policies import parse_access
 from tests.support.servers.rabbitmq import Cluster
 

@@ -8,8 +8,8 @@ from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp.management import endpoint
-from meshq.core.definitions import IDENTITY, Definitions, Difference, as_object, differences
-from meshq.ports import Clock
+from meshq.core.acl.definitions import IDENTITY, Definitions, Difference, as_object, differences
+from meshq.interfaces import Clock
 
 SECONDS = 60.0
 """Seconds for a change. A cluster needs several to create all queues of a mesh."""

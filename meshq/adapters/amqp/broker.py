@@ -15,13 +15,13 @@ from hashlib import sha256
 
 from meshq.adapters.amqp import topology as amqp_topology
 from meshq.adapters.amqp import url as amqp_url
+from meshq.adapters.amqp.browser import Peeking
 from meshq.adapters.amqp.channel import Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import AmqpDelivery
-from meshq.adapters.amqp.peeking import Peeking
 from meshq.adapters.amqp.publisher import Outside, Publisher
-from meshq.adapters.amqp.reconnecting import Reconnecting
-from meshq.adapters.amqp.sizes import Sizes
+from meshq.adapters.amqp.reconnect import Reconnecting
+from meshq.adapters.amqp.size_probe import Sizes
 from meshq.adapters.amqp.subscriptions import ChannelSubscription, Consumers
 from meshq.adapters.amqp.topology import (
     ACCESS_REFUSED,
@@ -32,10 +32,10 @@ from meshq.adapters.amqp.topology import (
     refused_publish,
     unusable_exchange,
 )
-from meshq.core import topology
-from meshq.core.subscriptions import read_offset
-from meshq.core.topology import Desired, Topology, without
-from meshq.ports import (
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Desired, Topology, without
+from meshq.core.subscriptions.model import read_offset
+from meshq.interfaces import (
     BrokerAway,
     BrokerState,
     Clock,

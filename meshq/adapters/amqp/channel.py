@@ -14,7 +14,7 @@ from pika.channel import Channel as PikaChannel
 
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.connection import FastConnection, forget_consumers
-from meshq.ports import Publication, Published
+from meshq.interfaces import Publication, Published
 from meshq.tasks import nothing, settle
 
 T = TypeVar("T")

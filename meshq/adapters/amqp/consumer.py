@@ -23,10 +23,10 @@ from pika.spec import BasicProperties
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.core.message import DecodeError
-from meshq.core.subscriptions import Offset
-from meshq.core.topology import CONSUMER, DELAY, holds_calls, shared
-from meshq.ports import Delivery
+from meshq.core.protocol.message import DecodeError
+from meshq.core.protocol.topology import CONSUMER, DELAY, holds_calls, shared
+from meshq.core.subscriptions.model import Offset
+from meshq.interfaces import Delivery
 from meshq.tasks import settle
 
 

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from pika.spec import BasicProperties
 
-from meshq.core.message import CONTENT_TYPE
-from meshq.core.plain import LONGEST_EXPIRATION
-from meshq.ports import Publication
+from meshq.core.interop.amqp_mapping import LONGEST_EXPIRATION
+from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.interfaces import Publication
 
 FRAME_METHOD, FRAME_HEADER, FRAME_BODY = 1, 2, 3
 FRAME_END = 0xCE

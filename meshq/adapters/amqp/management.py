@@ -9,7 +9,7 @@ messages whatever it holds.
 
 In two cases a missing figure is 0: acknowledgements of a queue that never had a consumer, and all statistics of a queue
 that is empty and was not used since the broker started. If such statistics were lost after all, the counter falls and
-comes back, which meshq.core.scaling.counting recognises. With `management.rates_mode = none` the broker keeps no
+comes back, which meshq.core.scaling.counters recognises. With `management.rates_mode = none` the broker keeps no
 statistics of any queue. So if no queue has any, this adapter asks for the mode. If statistics are disabled
 altogether, listing fails, so that callers report it and fall back to AMQP."""
 
@@ -28,9 +28,9 @@ from typing import Any, TypeVar
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from meshq.adapters.amqp import url as amqp_url
-from meshq.core.definitions import as_object, counts_messages
+from meshq.core.acl.definitions import as_object, counts_messages
 from meshq.core.names import show_server
-from meshq.ports import Clock, QueueStats
+from meshq.interfaces import Clock, QueueStats
 
 PORT = 15672
 COLUMNS = (

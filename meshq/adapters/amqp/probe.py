@@ -17,13 +17,13 @@ import pika.exceptions
 
 from meshq.adapters.amqp.channel import OPERATION_TIMEOUT, Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.reconnecting import GOODBYE_TIMEOUT, connection_parameters, say_goodbye
-from meshq.adapters.amqp.sizes import PRECONDITION_FAILED
+from meshq.adapters.amqp.reconnect import GOODBYE_TIMEOUT, connection_parameters, say_goodbye
+from meshq.adapters.amqp.size_probe import PRECONDITION_FAILED
 from meshq.adapters.amqp.topology import ACCESS_REFUSED
 from meshq.adapters.amqp.url import AmqpUrl, explain
-from meshq.core import topology
-from meshq.core.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, Finding, Health, good
-from meshq.ports import QueueStats
+from meshq.core.diagnostics.findings import BROKER_CHANNELS, BROKER_CONNECTIONS, Finding, Health, good
+from meshq.core.protocol import topology
+from meshq.interfaces import QueueStats
 
 Connect = Callable[[], Awaitable[FastConnection]]
 ListQueues = Callable[[], Awaitable[list[QueueStats]]]

@@ -25,8 +25,8 @@ from urllib.parse import quote
 
 from meshq.adapters.amqp import url as amqp_url
 from meshq.adapters.amqp.management import Endpoint, aside, count
-from meshq.core.scaling.counting import Counters
-from meshq.ports import Clock, QueueStats
+from meshq.core.scaling.counters import Counters
+from meshq.interfaces import Clock, QueueStats
 
 log = logging.getLogger(__name__)
 

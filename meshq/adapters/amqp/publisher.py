@@ -24,7 +24,7 @@ from functools import partial
 from meshq.adapters.amqp.channel import Channel, ChannelLost, ConfirmedChannel, Unconfirmed
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.frames import encode, read_header
-from meshq.ports import Clock, Publication, Published
+from meshq.interfaces import Clock, Publication, Published
 from meshq.tasks import guarded, happens
 
 logger = logging.getLogger(__name__)

@@ -10,9 +10,9 @@ from meshq.adapters.amqp.channel import Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import GONE_WITHIN, ChannelConsumer
 from meshq.adapters.amqp.topology import Declarer, fault
-from meshq.core.subscriptions import Offset
-from meshq.core.topology import ONE_AT_A_TIME, Desired
-from meshq.ports import Delivery
+from meshq.core.protocol.topology import ONE_AT_A_TIME, Desired
+from meshq.core.subscriptions.model import Offset
+from meshq.interfaces import Delivery
 from meshq.tasks import in_time
 
 logger = logging.getLogger(__name__)

@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 
 from meshq.adapters.amqp.channel import Channel, ChannelLost
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.core.topology import EVENTS, PREFIX, Binding, ExchangeSpec, Queue, Topology, shared, without
-from meshq.ports import BrokerAway, QueueStats
+from meshq.core.protocol.topology import EVENTS, PREFIX, Binding, ExchangeSpec, Queue, Topology, shared, without
+from meshq.interfaces import BrokerAway, QueueStats
 
 T = TypeVar("T")
 

@@ -24,14 +24,14 @@ from pathlib import Path
 
 from meshq.adapters.embedded.delivery import Holder, QueueOrLog
 from meshq.adapters.embedded.exchange import Places
-from meshq.adapters.embedded.file import DiskRecords, MessageStore
 from meshq.adapters.embedded.log import EmbeddedLog, MemoryRecords
 from meshq.adapters.embedded.messages import Messages
 from meshq.adapters.embedded.queue import EmbeddedQueue
-from meshq.adapters.embedded.turns import Turns
-from meshq.core.subscriptions import read_offset
-from meshq.core.topology import Desired, Queue, Topology, replies, reply_key, shared
-from meshq.ports import (
+from meshq.adapters.embedded.scheduler import Turns
+from meshq.adapters.embedded.storage import DiskRecords, MessageStore
+from meshq.core.protocol.topology import Desired, Queue, Topology, replies, reply_key, shared
+from meshq.core.subscriptions.model import read_offset
+from meshq.interfaces import (
     BrokerAway,
     BrokerState,
     Clock,

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
-from meshq.core.message import CONTENT_TYPE
-from meshq.core.subscriptions import Offset
-from meshq.core.topology import Queue
-from meshq.ports import Delivery, Publication, QueueStats
+from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.topology import Queue
+from meshq.core.subscriptions.model import Offset
+from meshq.interfaces import Delivery, Publication, QueueStats
 
 log = logging.getLogger(__name__)
 EXPIRED = "expired"

@@ -5,8 +5,8 @@ import re
 from collections.abc import Callable, Sequence
 
 from meshq.adapters.embedded.delivery import Holder, QueueOrLog
-from meshq.adapters.embedded.file import MessageStore
-from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.adapters.embedded.storage import MessageStore
+from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
 
 Client = object
 """The owner of a connection. Only its identity matters."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
-from meshq.core.instances import (
+from meshq.core.registry.instances import (
     FORGET_AFTER_MS,
     GUARD_AFTER_RETURN_MS,
     PAUSE_KEPT_MS,
@@ -22,7 +22,7 @@ from meshq.core.instances import (
     holds,
     visible_state,
 )
-from meshq.core.reports import Report, Reported
+from meshq.core.registry.load_reports import Report, Reported
 
 NEVER = 2**63
 """A time that never comes, in Unix milliseconds."""
@@ -197,7 +197,7 @@ class Leases:
         return {record.service for record in over}
 
     def _give_up(self, now_ms: int) -> None:
-        """Give up the instances whose time has come, as far as core/instances.py allows."""
+        """Give up the instances whose time has come, as far as core/registry/instances.py allows."""
         standing = [lease for lease in self if lease.gone_ms is None]
         expired = [lease for lease in standing if now_ms >= lease.deadline_ms]
         held = holds(len(standing), len(expired))

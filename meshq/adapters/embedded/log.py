@@ -10,8 +10,8 @@ from datetime import datetime
 from typing import Any, NamedTuple, Protocol
 
 from meshq.adapters.embedded.delivery import OVERHEAD, EmbeddedDelivery, Holder, Hooks, QueuedMessage, QueueOrLog
-from meshq.core.topology import Queue
-from meshq.ports import Publication, QueueStats
+from meshq.core.protocol.topology import Queue
+from meshq.interfaces import Publication, QueueStats
 
 SEGMENT_BYTES = 1024 * 1024
 """Bytes after which a new segment starts. A small log uses an eighth of its size limit instead."""

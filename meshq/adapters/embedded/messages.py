@@ -11,11 +11,11 @@ from functools import partial
 
 from meshq.adapters.embedded.delivery import EXPIRED, OVERHEAD, Death, Deaths, DiskBody, QueuedMessage, QueueOrLog, died
 from meshq.adapters.embedded.exchange import Places
-from meshq.adapters.embedded.file import ADD_BODY, MessageStore, Statement, insertions
 from meshq.adapters.embedded.log import EmbeddedLog
 from meshq.adapters.embedded.queue import EmbeddedQueue
-from meshq.adapters.embedded.turns import Turns
-from meshq.ports import Clock, Publication, Published
+from meshq.adapters.embedded.scheduler import Turns
+from meshq.adapters.embedded.storage import ADD_BODY, MessageStore, Statement, insertions
+from meshq.interfaces import Clock, Publication, Published
 from meshq.tasks import nothing
 
 log = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from meshq.adapters.embedded.delivery import (
     dead_letters,
     table,
 )
-from meshq.core.topology import Queue
-from meshq.ports import QueueStats
+from meshq.core.protocol.topology import Queue
+from meshq.interfaces import QueueStats
 
 NO_PRIORITY = 4
 """The priority of a message that sets none, as in RabbitMQ's quorum queues."""

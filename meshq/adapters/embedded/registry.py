@@ -17,8 +17,8 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshq.adapters.embedded.leases import NEVER, Lease, Leases
-from meshq.core.continued import Lost
-from meshq.core.instances import (
+from meshq.core.names import Version, check_service, parse_major, parse_topic, parse_version
+from meshq.core.registry.instances import (
     TTL_MS,
     Commands,
     Current,
@@ -31,12 +31,12 @@ from meshq.core.instances import (
     State,
     lowest_ready,
 )
-from meshq.core.known_subscriptions import Known, as_json, read
-from meshq.core.names import Version, check_service, parse_major, parse_topic, parse_version
-from meshq.core.policy import Policy
-from meshq.core.policy_codec import decode_policy, policy_as_json
-from meshq.core.reports import Report, Reported
-from meshq.ports import ANNOUNCEMENTS_KEPT, Announced, Clock, Fenced
+from meshq.core.registry.load_reports import Report, Reported
+from meshq.core.registry.recovery import Lost
+from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.subscriptions.records import Known, as_json, read
+from meshq.interfaces import ANNOUNCEMENTS_KEPT, Announced, Clock, Fenced
 from meshq.tasks import happens
 
 log = logging.getLogger(__name__)

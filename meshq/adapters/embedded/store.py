@@ -23,10 +23,10 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from meshq.adapters.embedded.file import DiskFile, Statement
+from meshq.adapters.embedded.storage import DiskFile, Statement
 from meshq.adapters.sqlite import OnCommit
-from meshq.core.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, response_quota
-from meshq.ports import Clock, LastTry, Once, OnceState, RequestRecord, StoreAway
+from meshq.core.delivery.idempotency import WINDOW, Keeping, Key, has_room, kept_answer, response_quota
+from meshq.interfaces import Clock, LastTry, Once, OnceState, RequestRecord, StoreAway
 from meshq.tasks import nothing, settle
 
 log = logging.getLogger(__name__)

@@ -10,9 +10,9 @@ import ssl
 from collections.abc import Callable
 from typing import cast
 
-from meshq.adapters.http.by_client import ByClient
+from meshq.adapters.http.client_index import ByClient
 from meshq.adapters.http.proxy_protocol import client_address, read_header
-from meshq.core.addresses import client_of
+from meshq.core.ip import client_of
 from meshq.tasks import Tasks, Timers
 
 log = logging.getLogger(__name__)

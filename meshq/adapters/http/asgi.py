@@ -23,7 +23,7 @@ from meshq.adapters.http.response import refusal, render
 from meshq.adapters.http.server import Server
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST, HttpRequest, HttpResponse
-from meshq.core.sizes import Held
+from meshq.core.traffic.limits import Held
 
 __all__ = ["AsgiServer", "Limits"]
 

@@ -268,7 +268,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Client:
-    """meshq.ports.HttpClient for the app at `host`:`port`.
+    """meshq.interfaces.HttpClient for the app at `host`:`port`.
 
     `max_response`: most bytes of a response body; if it is larger, the outcome is TOO_LARGE.
     `max_header`: most bytes of a response's status line and headers; if they are larger, the outcome is BROKEN.
@@ -318,7 +318,7 @@ class Client:
         self._all_gone = asyncio.Event()
 
     def request(self, request: HttpRequest, timeout: float, done: Done) -> Callable[[], None]:
-        """See meshq.ports.HttpClient. `done` is never called before this method returns."""
+        """See meshq.interfaces.HttpClient. `done` is never called before this method returns."""
         loop = asyncio.get_running_loop()
         head = _head(request)
         large = len(request.body or b"") >= _DRAINED

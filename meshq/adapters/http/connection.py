@@ -19,14 +19,14 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
-from meshq.adapters.http.reading import RequestReader
 from meshq.adapters.http.request import Limits, MalformedRequest, RequestHead
+from meshq.adapters.http.request_reader import RequestReader
 from meshq.adapters.http.response import CONTINUE, internal_error, refusal, render, switching
 from meshq.adapters.http.sockets import acknowledge, end_writing, peer_is_gone
 from meshq.core.errors import Code, Problem, Refused
 from meshq.core.http import BaseExchange, HttpRequest, HttpResponse, only_method
-from meshq.core.sizes import SMALL, Held, Memory, Unread
-from meshq.ports import HttpHandler, Successor
+from meshq.core.traffic.limits import SMALL, Held, Memory, Unread
+from meshq.interfaces import HttpHandler, Successor
 from meshq.tasks import guarded, soon
 
 log = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ def least_rate(server: ConnectionOwner, room: int) -> float:
 
 
 class _Exchange(BaseExchange):
-    """meshq.ports.Exchange for one request."""
+    """meshq.interfaces.Exchange for one request."""
 
     __slots__ = ("held", "keep_alive", "minor", "response", "unread")
 

@@ -32,14 +32,14 @@ from meshq.adapters.http.connection import (
     least_rate,
 )
 from meshq.adapters.http.http2_session import FRAMES_PER_TURN, MAX_STREAMS, Http2Session
-from meshq.adapters.http.reading import check_trailers
 from meshq.adapters.http.request import CHUNKED, MalformedRequest, parse_fields, too_large, with_one_cookie
+from meshq.adapters.http.request_reader import check_trailers
 from meshq.adapters.http.response import content_length, internal_error, not_http, refusal
 from meshq.adapters.http.sockets import end_writing
 from meshq.core.errors import Refused
 from meshq.core.http import BaseExchange, Headers, HttpRequest, HttpResponse, are_names, controls, only_method
-from meshq.core.sizes import SMALL, Held
-from meshq.ports import Successor
+from meshq.core.traffic.limits import SMALL, Held
+from meshq.interfaces import Successor
 from meshq.tasks import guarded, nothing, soon
 
 log = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ _EMPTY = memoryview(b"")
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Stream(BaseExchange):
-    """meshq.ports.Exchange for one request."""
+    """meshq.interfaces.Exchange for one request."""
 
     _connection: "Http2Connection | None"
     id: int
@@ -90,7 +90,7 @@ class _Stream(BaseExchange):
 
 
 class Http2Connection(HttpConnection):
-    """The meshq.ports.Successor of a connection.Connection whose client uses HTTP/2."""
+    """The meshq.interfaces.Successor of a connection.Connection whose client uses HTTP/2."""
 
     def __init__(self, server: ConnectionOwner, guest: Guest) -> None:
         self.client = guest.name

@@ -13,8 +13,8 @@ from http import HTTPStatus
 
 import httptools
 
-from meshq.adapters.http.reading import ChunkedBody
 from meshq.adapters.http.request import FieldList, MalformedRequest
+from meshq.adapters.http.request_reader import ChunkedBody
 from meshq.core.errors import TABLE, Code, Problem
 from meshq.core.http import (
     MAX_NAME,

@@ -15,11 +15,11 @@ from itertools import islice
 from typing import Protocol
 
 from meshq.adapters.http.acceptor import BACKLOG, Acceptor, NewClients, Welcome
-from meshq.adapters.http.by_client import ByClient
+from meshq.adapters.http.client_index import ByClient
 from meshq.adapters.http.connection import Connection, Guest, Http2, HttpConnection
 from meshq.adapters.http.request import Limits
-from meshq.core.sizes import Memory, Unread
-from meshq.ports import HttpHandler, Successor
+from meshq.core.traffic.limits import Memory, Unread
+from meshq.interfaces import HttpHandler, Successor
 from meshq.tasks import happens, nothing
 
 __all__ = ["Crowd", "Guest", "Limits", "Server"]
@@ -55,7 +55,7 @@ class Crowd:
 
 
 class Server:
-    """meshq.ports.HttpServer. One server may listen on several addresses, each with its own handler. The handler runs
+    """meshq.interfaces.HttpServer. One server may listen on several addresses, each with its own handler. The handler runs
     inside the loop and must not block. `unread` is the room for unread answers, if clients of other protocols share it.
     Servers with the same `crowd` share one connection limit. `http2` enables HTTP/2."""
 

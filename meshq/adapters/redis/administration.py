@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ResponseError
 
-from meshq.adapters.redis.connecting import Sentinels, ServerLink, Tls, server_pool
+from meshq.adapters.redis.connection import Sentinels, ServerLink, Tls, server_pool
 from meshq.adapters.redis.url import FAILURES, Address, RedisKind, explain, parse
 from meshq.core.names import show_server
 

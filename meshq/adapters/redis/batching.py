@@ -18,10 +18,10 @@ from typing import Any
 
 import msgpack
 
-from meshq.adapters.redis.connecting import RedisCommand, Tls, connect
+from meshq.adapters.redis.connection import RedisCommand, Tls, connect
 from meshq.adapters.redis.scripts import FunctionCall, evaluate
 from meshq.adapters.redis.url import FAILURES, RedisUrl, explain
-from meshq.ports import StoreAway
+from meshq.interfaces import StoreAway
 from meshq.tasks import Tasks
 
 log = logging.getLogger(__name__)

@@ -2,17 +2,17 @@
 
 Redis's key expiry is not used. The mesh's state records when the next lease expires or the next pause ends. The first
 process to read it after that time sweeps: it collects every service's changes and decides for the whole mesh which
-instances are given up (core/instances.py). Readers need no sweep to see an instance as suspect, because that follows
-from the time alone; only `down` is written. Users who may write only to one service's records (core/rights.py) never
+instances are given up (core/registry/instances.py). Readers need no sweep to see an instance as suspect, because that follows
+from the time alone; only `down` is written. Users who may write only to one service's records (core/acl/permissions.py) never
 sweep."""
 
 import random
 from contextlib import suppress
 from typing import NamedTuple
 
-from meshq.adapters.redis.mesh import Base, MeshMoment, MeshSlot, earliest, named
+from meshq.adapters.redis.change_log import Base, MeshMoment, MeshSlot, earliest, named
 from meshq.adapters.redis.scripts import FunctionCall, Keys, ScriptRunner, said
-from meshq.core.instances import (
+from meshq.core.registry.instances import (
     FORGET_AFTER_MS,
     GUARD_AFTER_RETURN_MS,
     PAUSE_KEPT_MS,
@@ -22,7 +22,7 @@ from meshq.core.instances import (
     given_up_at,
     holds,
 )
-from meshq.ports import RegistryAway
+from meshq.interfaces import RegistryAway
 
 MOST_SWEEPS = 3
 """Most consecutive sweeps within one `Sweep.look`."""

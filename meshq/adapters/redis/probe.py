@@ -13,10 +13,10 @@ from typing import Any
 import msgpack
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
-from meshq.adapters.redis.connecting import RedisCommand, RedisConnection, Tls, connect
+from meshq.adapters.redis.connection import RedisCommand, RedisConnection, Tls, connect
 from meshq.adapters.redis.scripts import function, library, library_name
 from meshq.adapters.redis.url import FAILURES, RedisUrl, explain, is_generic_error
-from meshq.core.findings import Finding, Health, good, some
+from meshq.core.diagnostics.findings import Finding, Health, good, some
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from meshq.core import known_subscriptions
-from meshq.core.instances import Commands, Current, Instance, Load, Pause, State, visible_state
-from meshq.core.known_subscriptions import Known
 from meshq.core.names import MAX_MAJOR, OPERATOR, Version, parse_major, parse_version
-from meshq.core.policy import Policy
-from meshq.core.policy_codec import decode_policy, policy_as_json
+from meshq.core.registry.instances import Commands, Current, Instance, Load, Pause, State, visible_state
+from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.subscriptions import records as known_subscriptions
+from meshq.core.subscriptions.records import Known
 
 CURRENT_MARKS = ("asleep", "chosen")
 """The boolean fields of Current."""

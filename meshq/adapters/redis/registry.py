@@ -10,19 +10,19 @@ from typing import Any
 import msgpack
 
 from meshq.adapters.redis import records
-from meshq.adapters.redis.connecting import RedisCommand, Tls, connect
+from meshq.adapters.redis.change_log import MeshSlot, word
+from meshq.adapters.redis.connection import RedisCommand, Tls, connect
 from meshq.adapters.redis.leases import Sweep
-from meshq.adapters.redis.mesh import MeshSlot, word
-from meshq.adapters.redis.picture import PictureReader
 from meshq.adapters.redis.scripts import CALL_SECONDS, FunctionCall, Keys, Logged, ScriptRunner, UnreadableAnswer, said
+from meshq.adapters.redis.snapshot import PictureReader
 from meshq.adapters.redis.url import Password, parse
-from meshq.core.continued import Lost
-from meshq.core.instances import PAUSE_KEPT_MS, TTL_MS, Current, Instance, Load, Renewal, Snapshot, State
-from meshq.core.known_subscriptions import Known
 from meshq.core.names import check_service, parse_major, parse_topic
-from meshq.core.policy import Policy
-from meshq.core.reports import Report, Reported, decode_report, encode_report
-from meshq.ports import ANNOUNCEMENTS_KEPT, BEGINNING, Announced, Fenced, RegistryAway
+from meshq.core.registry.instances import PAUSE_KEPT_MS, TTL_MS, Current, Instance, Load, Renewal, Snapshot, State
+from meshq.core.registry.load_reports import Report, Reported, decode_report, encode_report
+from meshq.core.registry.recovery import Lost
+from meshq.core.registry.route_policy import Policy
+from meshq.core.subscriptions.records import Known
+from meshq.interfaces import ANNOUNCEMENTS_KEPT, BEGINNING, Announced, Fenced, RegistryAway
 
 log = logging.getLogger(__name__)
 CALLERS_KEPT_MS = 24 * 3_600_000

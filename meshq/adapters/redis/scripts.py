@@ -8,7 +8,7 @@ Every call has a time limit. Every failure is a RegistryAway that says what to d
 In a cluster, keys with the same {...} are on one server, and one function can use only those:
 
     mq:{<mesh>:<service>}:...   the records of one service: lua/service/common.lua
-    mq:{<mesh>:<service>}/...   the same, for records that only operators write (core/rights.py)
+    mq:{<mesh>:<service>}/...   the same, for records that only operators write (core/acl/permissions.py)
     mq:{<mesh>}:...             the mesh as a whole: lua/mesh/common.lua"""
 
 import asyncio
@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 import msgpack
 from redis.exceptions import NoPermissionError, RedisError
 
-from meshq.adapters.redis.connecting import RedisCommand, RedisConnection, TooLarge
+from meshq.adapters.redis.connection import RedisCommand, RedisConnection, TooLarge
 from meshq.adapters.redis.url import FAILURES, FunctionMissingError, RedisUrl, explain, is_generic_error, is_of_its_keys
 from meshq.core.names import check_service
-from meshq.ports import Announced, NotAllowed, RegistryAway
+from meshq.interfaces import Announced, NotAllowed, RegistryAway
 
 log = logging.getLogger(__name__)
 COMMON = {"mesh": "common", "service": "common", "store": "each"}

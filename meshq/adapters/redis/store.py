@@ -27,10 +27,10 @@ from typing import Any
 from uuid import uuid4
 
 from meshq.adapters.redis.batching import RedisTurns
-from meshq.adapters.redis.connecting import Tls
+from meshq.adapters.redis.connection import Tls
 from meshq.adapters.redis.url import Password, parse
-from meshq.core.idempotency import LARGE_RESPONSE_BYTES, WINDOW, Keeping, Key, kept_answer, response_quota
-from meshq.ports import LastTry, Once, OnceState, RequestRecord, StoreAway
+from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, WINDOW, Keeping, Key, kept_answer, response_quota
+from meshq.interfaces import LastTry, Once, OnceState, RequestRecord, StoreAway
 
 logger = logging.getLogger(__name__)
 

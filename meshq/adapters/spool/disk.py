@@ -26,10 +26,10 @@ from zlib import crc32
 import msgpack
 
 from meshq.adapters import lock
-from meshq.adapters.spool.file import SpoolChanges, SpoolFile, SpoolRow, connect, next_row
+from meshq.adapters.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, next_row
 from meshq.adapters.sqlite import Committer, OnCommit
-from meshq.core.message import is_id
-from meshq.ports import Publication, Spooled, SpoolRecord
+from meshq.core.protocol.message import is_id
+from meshq.interfaces import Publication, Spooled, SpoolRecord
 from meshq.tasks import guarded
 
 log = logging.getLogger(__name__)

@@ -2,9 +2,9 @@
 
 import sys
 
-from meshq.cli.asking import ask, reached, request
-from meshq.cli.exits import WRONG_USAGE, leave
-from meshq.cli.show import ControlUrl
+from meshq.cli.connect import ask, reached, request
+from meshq.cli.exit_codes import WRONG_USAGE, leave
+from meshq.cli.output import ControlUrl
 
 
 def top(control: ControlUrl = None) -> None:

@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from meshq.cli.asking import ask, request
-from meshq.cli.reach import ControlApi, MeshAway, Reach, RequestFailed
+from meshq.cli.client import ControlApi, MeshAway, Reach, RequestFailed
+from meshq.cli.connect import ask, request
 
 PATH = "/v1/overview"
 POINTS = 60

@@ -16,16 +16,16 @@ from textual.screen import ModalScreen
 from textual.widget import Widget
 from textual.widgets import Footer, Input, Static
 
-from meshq.cli.asking import ask, request, segment
-from meshq.cli.reach import MeshAway, Reach, RequestFailed
-from meshq.cli.show import as_text
+from meshq.cli.client import MeshAway, Reach, RequestFailed
+from meshq.cli.connect import ask, request, segment
+from meshq.cli.output import as_text
 from meshq.cli.tables import UNKNOWN, clean, note
 from meshq.cli.top import views
 from meshq.cli.top.feed import AGAIN, Overview, Record, Told, follow, records
 from meshq.cli.top.views import INSTANCES, PROBLEMS, QUEUES, SERVICES, TOPICS, VIEWS, Chosen, View
-from meshq.core.dead import LOST_TOPIC
 from meshq.core.http import HttpRequest
-from meshq.core.topology import LOST
+from meshq.core.protocol.dead_letters import LOST_TOPIC
+from meshq.core.protocol.topology import LOST
 from meshq.core.units import counted
 
 ORDER_SECONDS = 120.0

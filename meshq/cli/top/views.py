@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from meshq.cli import tables
 from meshq.cli.tables import Cell, Table, duration, rate, shown
 from meshq.cli.top.feed import Overview, Record, records
-from meshq.core.findings import Health
+from meshq.core.diagnostics.findings import Health
 
 BARS = "▁▂▃▄▅▆▇█"
 SPARK = 10

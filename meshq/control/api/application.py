@@ -14,7 +14,6 @@ from fastapi.routing import iter_route_contexts
 from starlette.exceptions import HTTPException
 from starlette.types import Message, Receive, Scope, Send
 
-from meshq.control.access import Access
 from meshq.control.api import (  # noqa: F401 - importing the endpoint modules fills the routers
     auth,
     dead_letters,
@@ -28,15 +27,16 @@ from meshq.control.api import (  # noqa: F401 - importing the endpoint modules f
     status,
 )
 from meshq.control.api.context import Context
+from meshq.control.authorization import Access
 from meshq.control.errors import InTheWay, NotThere, Unreachable
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview
-from meshq.control.pictures import registry_unreachable
+from meshq.control.registry_cache import registry_unreachable
 from meshq.control.tokens import Tokens
 from meshq.core.errors import Code, Problem, Refused
 from meshq.core.http import RAW_REQUEST, HttpRequest, HttpResponse, conflict, problem
-from meshq.core.scaling.values import EVERY
-from meshq.ports import RegistryAway
+from meshq.core.scaling.model import EVERY
+from meshq.interfaces import RegistryAway
 from meshq.web import allow_anonymous, create_app, deny_by_default, http_error, permission_of, to_response
 
 logger = logging.getLogger(__name__)

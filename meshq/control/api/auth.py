@@ -1,4 +1,4 @@
-"""The permissions that a router can require. control/access.py has the rules."""
+"""The permissions that a router can require. control/authorization.py has the rules."""
 
 from collections.abc import Callable
 

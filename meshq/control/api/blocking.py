@@ -8,8 +8,8 @@ from starlette.requests import ClientDisconnect
 
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import DurationMs, number
-from meshq.core.instances import Snapshot
-from meshq.core.views import LONGEST_WAIT
+from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.views import LONGEST_WAIT
 
 DEFAULT_WAIT_MS = 30_000
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any, cast
 from fastapi import Depends, Request
 from fastapi.requests import HTTPConnection
 
-from meshq.control.access import Access
+from meshq.control.authorization import Access
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.live import LiveOverview
 from meshq.control.tokens import Tokens

@@ -10,14 +10,14 @@ from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import ADDRESS, DURATION, MAJOR, Flag, number, text
 from meshq.control.api.routers import changes, errors, operators
-from meshq.control.dead.letters import Changed
-from meshq.control.dead.replay import is_external_queue
-from meshq.control.dead.views import LetterFilter, parse_since, too_short
+from meshq.control.dead_letters.manager import Changed
+from meshq.control.dead_letters.replay import is_external_queue
+from meshq.control.dead_letters.views import LetterFilter, parse_since, too_short
 from meshq.control.mesh import ControlledMesh
 from meshq.core import names
-from meshq.core.call import address_of
 from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import problem
+from meshq.core.protocol.call import address_of
 from meshq.formats.model import StrictModel
 from meshq.formats.types import integer
 from meshq.web import to_response

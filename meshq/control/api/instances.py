@@ -14,11 +14,11 @@ from meshq.control.api.parameters import YEAR_MS, Paging, ServiceFilter, seconds
 from meshq.control.api.routers import changes, errors, readers
 from meshq.control.errors import NotThere, Unreachable
 from meshq.control.mesh import ControlledMesh
-from meshq.core import views
+from meshq.core.diagnostics.findings import some
 from meshq.core.errors import Code, refuse
-from meshq.core.findings import some
-from meshq.core.instances import Instance, State
-from meshq.core.self_requests import MAX_REASON
+from meshq.core.registry import views
+from meshq.core.registry.instance_updates import MAX_REASON
+from meshq.core.registry.instances import Instance, State
 from meshq.formats.model import StrictModel
 
 MAX_REPORT_AGE = 1.0

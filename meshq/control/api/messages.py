@@ -11,7 +11,7 @@ from meshq.control.api import models
 from meshq.control.api.context import Mesh, raw_request
 from meshq.control.api.parameters import ADDRESS, EVENT, DurationMs, Flag, text
 from meshq.control.api.routers import errors, operators
-from meshq.core.call import split_path
+from meshq.core.protocol.call import split_path
 from meshq.web import to_response
 
 _ID = "[A-Za-z0-9_-]{1,64}"

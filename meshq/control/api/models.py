@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
-from meshq.core.instances import State
+from meshq.core.registry.instances import State
 
 Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Number = int | float

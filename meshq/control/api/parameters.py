@@ -11,8 +11,8 @@ from pydantic import GetPydanticSchema, PlainValidator
 
 from meshq.core import names
 from meshq.core.errors import Code, refusing
+from meshq.core.registry.instance_updates import read_duration_ms
 from meshq.core.selectors import MAX_COMPARATORS
-from meshq.core.self_requests import read_duration_ms
 from meshq.formats.types import digits_up_to, duration_pattern
 
 MAX_PAGE_SIZE = 10_000

@@ -10,7 +10,7 @@ from meshq.control.api.parameters import Flag, Paging, ServiceName
 from meshq.control.api.routers import YAML_BODY, changes, errors, readers
 from meshq.control.errors import NotThere
 from meshq.core.errors import Code, refusing
-from meshq.core.policy_codec import policy_as_json
+from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.formats.route_policy import RoutePolicy, doubts
 
 PATH = "/v1/routes/{service}"

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 from fastapi import Query, Response
 from pydantic import StrictBool
 
-from meshq.control import garbage
+from meshq.control import gc as garbage
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import (
@@ -22,11 +22,11 @@ from meshq.control.api.parameters import (
 )
 from meshq.control.api.routers import changes, errors, readers
 from meshq.control.mesh import ControlledMesh
-from meshq.control.retiring import QUIET_MS, Retirement, ServiceMajor
-from meshq.core.call import address_of
+from meshq.control.retire import QUIET_MS, Retirement, ServiceMajor
 from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import problem
 from meshq.core.names import parse_event
+from meshq.core.protocol.call import address_of
 from meshq.formats.model import StrictModel
 from meshq.web import to_response
 

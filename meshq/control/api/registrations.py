@@ -11,9 +11,10 @@ from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import SEMVER, ServiceName, parsed, seconds_or_duration, text
 from meshq.control.api.routers import errors, registrations
-from meshq.core import names, views
-from meshq.core.instances import TTL_MS, Instance, Load, State
-from meshq.core.self_requests import MAX_METADATA, MAX_PAIRS, patched
+from meshq.core import names
+from meshq.core.registry import views
+from meshq.core.registry.instance_updates import MAX_METADATA, MAX_PAIRS, patched
+from meshq.core.registry.instances import TTL_MS, Instance, Load, State
 from meshq.formats.model import StrictModel
 from meshq.formats.types import digits_up_to, integer
 

@@ -2,11 +2,11 @@
 import { h, show } from "./dom.js";
 import { follow, live } from "./live.js";
 import { message } from "./message.js";
-import { now } from "./now.js";
+import { now } from "./overview.js";
 import { queues } from "./queues.js";
 import { service, services } from "./services.js";
 import { topic } from "./topic.js";
-import { seconds } from "./words.js";
+import { seconds } from "./format.js";
 
 const PAGES = { "": now, queues, services, service, topic, message };
 const main = document.getElementById("main");

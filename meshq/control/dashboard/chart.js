@@ -1,7 +1,7 @@
 // Lines over the last minutes. Where a value is not known there is a gap.
 import { live } from "./live.js";
 import { h } from "./dom.js";
-import { rate, seconds } from "./words.js";
+import { rate, seconds } from "./format.js";
 
 const LEAST = 60000; // the shortest span of a chart, in milliseconds
 

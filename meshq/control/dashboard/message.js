@@ -1,8 +1,8 @@
 // One message by its id: its trace, and its dead letter if it has one.
 import { get } from "./api.js";
-import { REASONS, actions } from "./dead.js";
+import { REASONS, actions } from "./dead_letters.js";
 import { h } from "./dom.js";
-import { called, known, many, prose, seconds, time } from "./words.js";
+import { called, known, many, prose, seconds, time } from "./format.js";
 
 export function message(render, id) {
   const doing = actions(render);

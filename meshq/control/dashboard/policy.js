@@ -1,7 +1,7 @@
 // The route policy of a service: edited as text, and stored only after the user has seen the changes.
 import { request } from "./api.js";
 import { h } from "./dom.js";
-import { share } from "./words.js";
+import { share } from "./format.js";
 
 // YAML with a line for each part of the policy; the rest of a line is JSON, which is YAML too.
 const text = (policy) =>

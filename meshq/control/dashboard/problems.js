@@ -1,7 +1,7 @@
 // What is wrong now, in words, with what to do.
 import { h } from "./dom.js";
 import { live, records } from "./live.js";
-import { prose, since } from "./words.js";
+import { prose, since } from "./format.js";
 
 let sorted = { at: null, all: [], worst: new Map() }; // of the last look; `worst`: service or topic -> severity
 

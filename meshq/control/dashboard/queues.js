@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { live, records } from "./live.js";
 import { health, mark } from "./problems.js";
 import { table } from "./table.js";
-import { called, count, known, rate, seconds } from "./words.js";
+import { called, count, known, rate, seconds } from "./format.js";
 
 export const figure = (name, words) => ({ number: true, key: (row) => row[name], cell: (row) => known(row[name], words) });
 

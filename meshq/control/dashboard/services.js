@@ -7,7 +7,7 @@ import { live, records } from "./live.js";
 import { editor } from "./policy.js";
 import { health, list, mark, wrong } from "./problems.js";
 import { table } from "./table.js";
-import { called, count, known, many, rate, seconds, share, since, sum, time } from "./words.js";
+import { called, count, known, many, rate, seconds, share, since, sum, time } from "./format.js";
 
 const none = () => h("span.quiet", null, "–");
 

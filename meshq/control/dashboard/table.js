@@ -1,6 +1,6 @@
 // A table that sorts by its columns and shows the first rows only, until all are wanted.
 import { h } from "./dom.js";
-import { count } from "./words.js";
+import { count } from "./format.js";
 
 const FIRST = 100;
 

@@ -1,13 +1,13 @@
 // One topic: its queues over the last minutes, who takes from them, and its dead letters.
 import { request } from "./api.js";
 import { chart, series } from "./chart.js";
-import { REASONS, actions } from "./dead.js";
+import { REASONS, actions } from "./dead_letters.js";
 import { h } from "./dom.js";
 import { live, records } from "./live.js";
 import { list, wrong } from "./problems.js";
 import { figure, oldest } from "./queues.js";
 import { table } from "./table.js";
-import { called, count, known, many, rate, sum, time } from "./words.js";
+import { called, count, known, many, rate, sum, time } from "./format.js";
 
 const KINDS = {
   call: "calls that wait for an answer",

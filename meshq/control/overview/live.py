@@ -19,10 +19,10 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
 from meshq.control.overview.rates import Rates
 from meshq.control.overview.state import Overview, Records
-from meshq.control.pictures import asking
+from meshq.control.registry_cache import asking
 from meshq.core import names
 from meshq.core.errors import Code, refuse
-from meshq.core.views import timestamp
+from meshq.core.registry.views import timestamp
 from meshq.tasks import Tasks, happens
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK, Overview
 from meshq.core.names import BadName, parse_topic
-from meshq.core.topology import LOST, subscription_of
+from meshq.core.protocol.topology import LOST, subscription_of
 from meshq.core.units import counted
 
 BAD, WARNING = "bad", "warning"

@@ -1,4 +1,4 @@
-"""Aggregates the sidecars' reports (core/reports.py) for operators: who calls which topic how often, how each version
+"""Aggregates the sidecars' reports (core/registry/load_reports.py) for operators: who calls which topic how often, how each version
 handles its messages, and why its instances are not ready.
 
 Rates cover about the last half minute. An unknown rate is None, never 0.
@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from meshq.core import names
-from meshq.core.instances import ServiceRecord, Snapshot
-from meshq.core.reports import Calls, Reported, Work
-from meshq.core.views import UNREADY
+from meshq.core.registry.instances import ServiceRecord, Snapshot
+from meshq.core.registry.load_reports import Calls, Reported, Work
+from meshq.core.registry.views import UNREADY
 
 HALF_MS = 15_000
 MOST_FAULTS = 3

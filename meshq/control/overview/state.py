@@ -6,9 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from meshq.control.overview.rates import MOST_FAULTS, Flow, Rates, Throughput
-from meshq.core import names, views
-from meshq.core.instances import ServiceRecord, Snapshot
-from meshq.core.policy import Policy
+from meshq.core import names
+from meshq.core.registry import views
+from meshq.core.registry.instances import ServiceRecord, Snapshot
+from meshq.core.registry.route_policy import Policy
 from meshq.core.units import rounded
 
 Records = dict[str, dict[str, Any]]

@@ -8,8 +8,8 @@ import math
 from bisect import bisect_left, bisect_right
 from dataclasses import replace
 
-from meshq.core.scaling.memory import REMEMBERED, Arrivals
-from meshq.core.scaling.values import Sample
+from meshq.core.scaling.history import REMEMBERED, Arrivals
+from meshq.core.scaling.model import Sample
 
 SMOOTHED = 60.0
 """Seconds over which a rate is smoothed."""

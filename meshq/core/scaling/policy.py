@@ -3,7 +3,7 @@
 from dataclasses import fields
 from typing import Any
 
-from meshq.core.scaling.values import DURATIONS, Scaling, ScalingPolicy
+from meshq.core.scaling.model import DURATIONS, Scaling, ScalingPolicy
 from meshq.core.units import show_duration_ms
 
 KEYS = tuple(each.name for each in fields(ScalingPolicy))

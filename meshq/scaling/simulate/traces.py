@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from meshq.core.scaling import policy as scaling_policy
-from meshq.core.scaling.values import MAX_REPLICAS, ScalingPolicy
+from meshq.core.scaling.model import MAX_REPLICAS, ScalingPolicy
 from meshq.formats.scaling_policy import parse_text_settings
 
 COLUMNS = ("at", "service")

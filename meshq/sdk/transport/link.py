@@ -9,8 +9,8 @@ from meshq.core.errors import Code
 from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import PATH, PROTOCOL
-from meshq.sdk.problem import MeshError, mesh_error
-from meshq.sdk.transport.ways import NotSent, SidecarAddress, without_context
+from meshq.sdk.errors import MeshError, mesh_error
+from meshq.sdk.transport.manager import NotSent, SidecarAddress, without_context
 
 OPEN_WITHIN = 5.0
 """Seconds for the connection and the 101."""

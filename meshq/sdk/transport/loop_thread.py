@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 from weakref import WeakSet, finalize
 
-from meshq.sdk.problem import closed
+from meshq.sdk.errors import closed
 
 T = TypeVar("T")
 

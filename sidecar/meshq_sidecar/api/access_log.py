@@ -3,7 +3,7 @@ a message to the app."""
 
 import logging
 
-from meshq.core.journal import THEN, Sent, Tried
+from meshq.core.diagnostics.journal import THEN, Sent, Tried
 
 logger = logging.getLogger("meshq.access")
 logger.setLevel(logging.INFO)  # MESHQ_LOG_LEVEL must not silence a log that was switched on

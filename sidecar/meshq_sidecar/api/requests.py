@@ -10,12 +10,12 @@ from collections.abc import Awaitable
 from itertools import islice
 from typing import Any
 
+from meshq.core.delivery.results import CANCELLED, as_result
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Carried, HttpResponse, as_json, conflict, method_not_allowed, problem
-from meshq.core.message import DecodeError, Fault, Response, decode, encode_fault, is_id
-from meshq.core.results import CANCELLED, as_result
-from meshq.core.views import timestamp
-from meshq.ports import Exchange, LastTry, RequestRecord, Store, StoreAway
+from meshq.core.protocol.message import DecodeError, Fault, Response, decode, encode_fault, is_id
+from meshq.core.registry.views import timestamp
+from meshq.interfaces import Exchange, LastTry, RequestRecord, Store, StoreAway
 from meshq.tasks import Tasks
 
 logger = logging.getLogger(__name__)

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from meshq.core.errors import Code, refuse
 from meshq.core.http import READS, Carried, HttpResponse, method_not_allowed, no_such_path, plain_text
+from meshq.interfaces import Exchange, HttpHandler
 from meshq.link.frames import PATH as LINK
 from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
-from meshq.ports import Exchange, HttpHandler
-from meshq_sidecar.api.questions import TAP, TRACE
+from meshq_sidecar.api.debug import TAP, TRACE
 from meshq_sidecar.api.requests import PATH as REQUESTS
 from meshq_sidecar.api.services import PATH as SERVICES
 from meshq_sidecar.api.subscriptions import PATH as SUBSCRIPTIONS

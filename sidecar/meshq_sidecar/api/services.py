@@ -6,11 +6,11 @@ queries. A waiting request costs a timer and no task."""
 import asyncio
 from urllib.parse import parse_qsl
 
-from meshq.core import views
 from meshq.core.errors import Code, Problem, Refused, refuse
 from meshq.core.http import Carried, HttpResponse
-from meshq.core.instances import EMPTY, Snapshot
-from meshq.ports import Exchange
+from meshq.core.registry import views
+from meshq.core.registry.instances import EMPTY, Snapshot
+from meshq.interfaces import Exchange
 
 PATH = b"/v1/services"
 USUAL_WAIT = 300.0

@@ -6,24 +6,24 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from meshq import __version__
-from meshq.core.delivery import Circuit
+from meshq.core.delivery.decisions import Circuit
 from meshq.core.errors import Code, refuse, refusing
 from meshq.core.http import Carried, as_json
-from meshq.core.instances import Load
-from meshq.core.self_requests import parse_patch, parse_pause, patched
-from meshq.messaging.handover import Handover
-from meshq.messaging.waited import WaitedCalls
-from meshq.ports import Broker, Exchange, Spool
+from meshq.core.registry.instance_updates import parse_patch, parse_pause, patched
+from meshq.core.registry.instances import Load
+from meshq.interfaces import Broker, Exchange, Spool
+from meshq.messaging.durable_publisher import Handover
+from meshq.messaging.request_reply import WaitedCalls
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.drain import Drain
-from meshq_sidecar.inbound.received import Intake
+from meshq_sidecar.inbound.job import Intake
 from meshq_sidecar.membership.health import AppHealth
-from meshq_sidecar.membership.pausing import Pausing
-from meshq_sidecar.membership.place import Membership
+from meshq_sidecar.membership.membership import Membership
+from meshq_sidecar.membership.pause import Pausing
 from meshq_sidecar.membership.registration import Registration
-from meshq_sidecar.outbound.spooling import SpoolForwarder
-from meshq_sidecar.subscriptions.subscriptions import Subscriptions
+from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
+from meshq_sidecar.subscriptions.manager import Subscriptions
 
 
 class Gauges(Protocol):

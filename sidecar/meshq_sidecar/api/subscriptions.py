@@ -10,12 +10,12 @@ from urllib.parse import unquote
 
 from meshq.core.errors import Code, Refused, refuse, refusing
 from meshq.core.http import READS, Carried, HttpResponse, as_json, conflict, method_not_allowed, no_such_path
-from meshq.core.subscription_parsing import check_name, parse
-from meshq.core.subscriptions import Subscription
-from meshq.ports import Exchange, RegistryAway
+from meshq.core.subscriptions.model import Subscription
+from meshq.core.subscriptions.parser import check_name, parse
+from meshq.interfaces import Exchange, RegistryAway
 from meshq.tasks import Tasks
-from meshq_sidecar.subscriptions.leftovers import Leftovers
-from meshq_sidecar.subscriptions.subscriptions import Conflict, Subscriptions
+from meshq_sidecar.subscriptions.manager import Conflict, Subscriptions
+from meshq_sidecar.subscriptions.orphans import Leftovers
 
 PATH = b"/v1/subscriptions"
 

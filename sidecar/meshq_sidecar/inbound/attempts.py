@@ -8,11 +8,11 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass
 
-from meshq.core.delivery import MAX_RETRY_AFTER, Again
+from meshq.core.delivery.decisions import MAX_RETRY_AFTER, Again
 from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.ports import Clock, LastTry, Store, StoreAway
+from meshq.interfaces import Clock, LastTry, Store, StoreAway
 from meshq.tasks import Tasks
-from meshq_sidecar.inbound.consuming import DurableJob
+from meshq_sidecar.inbound.consumers import DurableJob
 
 KEPT = 2.0 * MAX_RETRY_AFTER
 """Seconds: longer than any delay between two attempts."""

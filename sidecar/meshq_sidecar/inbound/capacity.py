@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
-from meshq.ports import Clock
-from meshq_sidecar.inbound.local_app import LocalApp
-from meshq_sidecar.inbound.received import CONSUMER_TIMEOUT, Intake
+from meshq.interfaces import Clock
+from meshq_sidecar.inbound.app_client import LocalApp
+from meshq_sidecar.inbound.job import CONSUMER_TIMEOUT, Intake
 
 STEPS = 16
 """The number of good probes until the app is back at its full capacity."""

@@ -12,8 +12,8 @@ from functools import partial
 from http import HTTPStatus
 from itertools import chain
 
-from meshq.core import celery, dead, results, topology
-from meshq.core.delivery import (
+from meshq.core.delivery import results
+from meshq.core.delivery.decisions import (
     Again,
     Bury,
     Done,
@@ -26,23 +26,26 @@ from meshq.core.delivery import (
 )
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Failed, Failure, HttpResponse, carry_response
-from meshq.core.message import CONTENT_TYPE, Fault, Request, Response
-from meshq.core.pace import Pace
-from meshq.core.plain import CORRELATION, MOST_BYTES, STATUS, Lacking, fit, properties
+from meshq.core.interop import celery
+from meshq.core.interop.amqp_mapping import CORRELATION, MOST_BYTES, STATUS, Lacking, fit, properties
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import CONTENT_TYPE, Fault, Request, Response
+from meshq.core.protocol.topology import BACKSTOP_DELIVERIES, subscription_of
 from meshq.core.selectors import Selector
-from meshq.core.sinks import as_dead_letter, in_words
-from meshq.core.sizes import answer_too_large, less
-from meshq.core.topology import BACKSTOP_DELIVERIES, subscription_of
-from meshq.ports import Delivery, Publication, Store, StoreAway
+from meshq.core.traffic.adaptive_concurrency import Pace
+from meshq.core.traffic.limits import answer_too_large, less
+from meshq.core.traffic.sinks import as_dead_letter, in_words
+from meshq.interfaces import Delivery, Publication, Store, StoreAway
 from meshq.tasks import Tasks, Timers
+from meshq_sidecar.inbound.app_client import TOGETHER, BreakOff
 from meshq_sidecar.inbound.attempts import Attempts
-from meshq_sidecar.inbound.consuming import Consumer, DurableJob, DurableQueues
-from meshq_sidecar.inbound.deliveries import Deliveries
-from meshq_sidecar.inbound.handling import Common, Handling
-from meshq_sidecar.inbound.local_app import TOGETHER, BreakOff
-from meshq_sidecar.inbound.received import alone, open_envelope, stable_id
-from meshq_sidecar.inbound.settling import Move, by_id
-from meshq_sidecar.inbound.waited import IncomingCalls
+from meshq_sidecar.inbound.consumers import Consumer, DurableJob, DurableQueues
+from meshq_sidecar.inbound.decoder import Deliveries
+from meshq_sidecar.inbound.job import alone, open_envelope, stable_id
+from meshq_sidecar.inbound.pipeline import Common, Handling
+from meshq_sidecar.inbound.request_reply import IncomingCalls
+from meshq_sidecar.inbound.settlement import Move, by_id
 
 LAST_RESULTS = 2.0
 """Seconds to store the last results when the sidecar stops. Results that the store does not take by then are

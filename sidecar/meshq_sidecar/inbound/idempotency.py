@@ -1,5 +1,5 @@
 """Messages with an Idempotency-Key. Each key is handled once in its window, by any instance, and every message with the
-key gets that one answer (promise 2 of docs/behaviour.md). core/idempotency.py says what a key covers, which answers end
+key gets that one answer (promise 2 of docs/behaviour.md). core/delivery/idempotency.py says what a key covers, which answers end
 it, and who gets them.
 
 The first message claims the key in the store and is handled; its claim is renewed until `finish` or `release`. Later
@@ -20,12 +20,21 @@ from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
 
-from meshq.core.delivery import left_by
+from meshq.core.delivery.decisions import left_by
+from meshq.core.delivery.idempotency import (
+    WINDOW,
+    Key,
+    credentials,
+    decode_answer,
+    encode_answer,
+    final,
+    key_of,
+    repeat_key,
+)
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Failed, HttpResponse
-from meshq.core.idempotency import WINDOW, Key, credentials, decode_answer, encode_answer, final, key_of, repeat_key
-from meshq.core.message import DecodeError, Request
-from meshq.ports import Clock, Metrics, Once, OnceState, Store, StoreAway
+from meshq.core.protocol.message import DecodeError, Request
+from meshq.interfaces import Clock, Metrics, Once, OnceState, Store, StoreAway
 from meshq.tasks import Tasks, guarded
 
 logger = logging.getLogger(__name__)
@@ -114,7 +123,7 @@ class OncePerKey:
         reader: str = "",
         wanted: Wanted = lambda: True,
     ) -> None:
-        """Ask whether `request`, whose key `counts` (core/idempotency.py), is to be handled. `topic` is the handling
+        """Ask whether `request`, whose key `counts` (core/delivery/idempotency.py), is to be handled. `topic` is the handling
         service's, even for an event; `reader` is the subscriber of an event.
 
         `verdict` is called once, later. A waited call gets it within one lease and the store's own time. If the message

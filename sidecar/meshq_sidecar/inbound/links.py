@@ -12,10 +12,10 @@ from functools import partial
 
 from meshq.core.errors import Code, refuse
 from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, header, problem
-from meshq.core.sizes import Unread
+from meshq.core.traffic.limits import Unread
+from meshq.interfaces import Exchange, HttpClient
 from meshq.link import frames
 from meshq.link.connection import Done, Link, LinkExchange
-from meshq.ports import Exchange, HttpClient
 from meshq.tasks import nothing
 from meshq_sidecar.membership.health import Probed
 

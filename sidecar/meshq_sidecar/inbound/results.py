@@ -8,9 +8,9 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
-from meshq.core.message import Fault, Request, Response, encode
-from meshq.core.results import as_callback, as_result, asked_for, service_of
-from meshq.ports import Clock, Metrics, Store, StoreAway
+from meshq.core.delivery.results import as_callback, as_result, asked_for, service_of
+from meshq.core.protocol.message import Fault, Request, Response, encode
+from meshq.interfaces import Clock, Metrics, Store, StoreAway
 from meshq.tasks import Tasks
 
 logger = logging.getLogger(__name__)

@@ -16,16 +16,16 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from meshq.core.current import record_due, record_of_call
 from meshq.core.hosts import hosts_of
-from meshq.core.instances import EMPTY, RENEW_EVERY, Commands, Current, Instance, Load, Pause, Snapshot, State
 from meshq.core.names import parse_topic
-from meshq.core.reports import Report
+from meshq.core.registry.current_version import record_due, record_of_call
+from meshq.core.registry.instances import EMPTY, RENEW_EVERY, Commands, Current, Instance, Load, Pause, Snapshot, State
+from meshq.core.registry.load_reports import Report
+from meshq.interfaces import Clock, Fenced, Registry
 from meshq.messaging.sender import Usage
-from meshq.ports import Clock, Fenced, Registry
 from meshq.tasks import happens
-from meshq_sidecar.membership.patience import Bucket, fault_of
-from meshq_sidecar.membership.pausing import HeldPause
+from meshq_sidecar.membership.pause import HeldPause
+from meshq_sidecar.membership.throttle import Bucket, fault_of
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ REGISTER_A_SECOND, REGISTER_AT_ONCE = 1.0, 2
 
 
 class OwnCurrent:
-    """The registry's record of this service's current major version, which its instances update (core/current.py).
+    """The registry's record of this service's current major version, which its instances update (core/registry/current_version.py).
 
     Callers do not wait for the record. One instance writes a change at once; the others write it with their next
     renewal if it is still wrong. `soon` is called when this instance should `tell` at once."""

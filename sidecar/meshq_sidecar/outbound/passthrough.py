@@ -8,10 +8,10 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 
-from meshq.core.addresses import is_forbidden
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, carry, carry_response
-from meshq.ports import Exchange, HttpClient
+from meshq.core.ip import is_forbidden
+from meshq.interfaces import Exchange, HttpClient
 from meshq.tasks import Tasks
 
 TIMEOUT = 60.0

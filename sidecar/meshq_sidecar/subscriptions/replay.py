@@ -21,14 +21,14 @@ from functools import partial
 from typing import NamedTuple
 from zlib import crc32
 
-from meshq.core import topology
-from meshq.core.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_id
-from meshq.core.subscriptions import Existing, Start, Subscription
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import CONTENT_TYPE, DecodeError, Request, decode, encode_request, is_id
+from meshq.core.subscriptions.model import Existing, Start, Subscription
 from meshq.core.units import show_timestamp
-from meshq.ports import Broker, Clock, Delivery, Publication, Published, RegistryAway, Store, StoreAway
+from meshq.interfaces import Broker, Clock, Delivery, Publication, Published, RegistryAway, Store, StoreAway
 from meshq.tasks import happens, in_time
-from meshq_sidecar.inbound.later import wrap
-from meshq_sidecar.inbound.received import as_request
+from meshq_sidecar.inbound.job import as_request
+from meshq_sidecar.inbound.version_skew import wrap
 
 logger = logging.getLogger(__name__)
 WINDOW = 200

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from tests.compat.apps.answers import answer
+from tests.compat.apps.responses import answer
 
 Message = dict[str, Any]
 

@@ -7,7 +7,7 @@ from django.core.management import execute_from_command_line  # type: ignore[imp
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse  # type: ignore[import-untyped]
 from django.urls import re_path  # type: ignore[import-untyped]
 
-from tests.compat.apps.answers import answer
+from tests.compat.apps.responses import answer
 
 settings.configure(
     DEBUG=True,

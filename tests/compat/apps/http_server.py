@@ -3,7 +3,7 @@
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from tests.compat.apps.answers import answer
+from tests.compat.apps.responses import answer
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -11,8 +11,8 @@ from typing import Any, Generic, TypeVar
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.topology import CALLS, Binding, Queue, Topology
-from meshq.ports import Broker, Delivery, Publication, Published, QueueStats
+from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
+from meshq.interfaces import Broker, Delivery, Publication, Published, QueueStats
 
 SECONDS = 60
 """The longest wait for something that must happen; over a healthy broker it takes milliseconds."""

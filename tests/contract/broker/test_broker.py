@@ -1,13 +1,13 @@
-"""What meshq.ports.Broker promises, over every broker there is."""
+"""What meshq.interfaces.Broker promises, over every broker there is."""
 
 import os
 from functools import partial
 
 import pytest
 
-from meshq.core.message import CONTENT_TYPE
-from meshq.core.topology import REPLIES, Binding, ExchangeSpec, Topology
-from meshq.ports import BrokerState, Delivery, Publication, Published
+from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.core.protocol.topology import REPLIES, Binding, ExchangeSpec, Topology
+from meshq.interfaces import BrokerState, Delivery, Publication, Published
 from tests.contract.broker.backends import BrokerBackend, Recorder, Replies, eventually, message, published, queue
 
 ORDERS, BILLING = "meshq.orders.v1.work", "meshq.billing.v1.work"

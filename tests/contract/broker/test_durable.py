@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.subscriptions import Mode
-from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, Topology, call_destination
-from meshq.ports import Broker, BrokerAway, BrokerState, Delivery, Peeked, Publication, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import CALLS, DEAD, DELAY, EVENTS, LOST, Topology, call_destination
+from meshq.core.subscriptions.model import Mode
+from meshq.interfaces import Broker, BrokerAway, BrokerState, Delivery, Peeked, Publication, Published
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 from tests.support.subscriptions import subscription_topology
 

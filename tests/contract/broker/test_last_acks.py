@@ -5,8 +5,8 @@ import asyncio
 
 import pytest
 
-from meshq.core.topology import call_queue
-from meshq.ports import Delivery
+from meshq.core.protocol.topology import call_queue
+from meshq.interfaces import Delivery
 from tests.contract.broker.backends import RabbitBackend, Recorder, message, published, queue
 from tests.support.servers.rabbitmq import Cluster
 

@@ -16,10 +16,10 @@ from pika.adapters.blocking_connection import BlockingChannel, BlockingConnectio
 
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
-from meshq.core import topology
-from meshq.core.subscriptions import Mode
-from meshq.core.topology import CALLS, DEAD, DELAY, EVENTS, LOST, REPLIES, RETURN, Topology, delay_key
-from meshq.ports import BrokerState, Delivery, Publication, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import CALLS, DEAD, DELAY, EVENTS, LOST, REPLIES, RETURN, Topology, delay_key
+from meshq.core.subscriptions.model import Mode
+from meshq.interfaces import BrokerState, Delivery, Publication, Published
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, published
 from tests.support.policies import parse_access
 from tests.support.servers.rabbitmq import Cluster

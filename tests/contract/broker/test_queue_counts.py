@@ -13,8 +13,8 @@ from meshq.adapters.amqp.management import RabbitStats
 from meshq.adapters.amqp.prometheus import RabbitPrometheus
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.core.topology import CALLS, Binding, Queue, Topology
-from meshq.ports import Broker, Delivery, Published, QueueStats
+from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
+from meshq.interfaces import Broker, Delivery, Published, QueueStats
 from tests.contract.broker.backends import (
     BrokerBackend,
     EmbeddedBackend,

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.amqp import broker, channel, peeking
+from meshq.adapters.amqp import broker, channel
+from meshq.adapters.amqp import browser as peeking
 from meshq.adapters.amqp.broker import AmqpBroker
 from meshq.adapters.clock import SystemClock
 from meshq.control.app import mesh_on
-from meshq.core import topology
-from meshq.core.topology import EVENTS, Topology, log_queue, shared
-from meshq.ports import BrokerState, Delivery, Peeked, Priorities, Publication, Published, QueueStats
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import EVENTS, Topology, log_queue, shared
+from meshq.interfaces import BrokerState, Delivery, Peeked, Priorities, Publication, Published, QueueStats
 from scripts import gen_definitions as definitions
 from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, published, queue
 from tests.support.servers.rabbitmq import Cluster

@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.core.names import OPERATOR
-from meshq.core.policy import Policy
-from meshq.core.topology import CALLS
+from meshq.core.protocol.topology import CALLS
+from meshq.core.registry.route_policy import Policy
 from tests.support.harness import CliResult
 from tests.support.processes.pods import PATIENCE, mesh
 from tests.support.registries import put_policies
@@ -144,7 +144,7 @@ def test_a_service_with_its_secret_does_what_the_file_says_and_no_more(policy_fi
             client.set(f"mq:{{{policy_file.mesh}:ledger-{policy_file.mesh}}}:x", "1")
 
 
-@pytest.mark.long  # tests/unit/test_programs.py covers rotation without load
+@pytest.mark.long  # tests/unit/test_composition.py covers rotation without load
 def test_passwords_that_are_renewed_under_load_cost_no_call(policy_file: PolicyFile, tmp_path: Path) -> None:
     """As docs/deploying.md has it: first each Secret, which a kubelet replaces in the pod, then the servers."""
     policy_file.write(shop={"calls": ["orders"]}, orders={})

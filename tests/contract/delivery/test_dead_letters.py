@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.dead import MAX_REPLAYS
-from meshq.core.message import DeadLetter, Request, Response, decode, encode
-from meshq.ports import Delivery, Publication, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import MAX_REPLAYS
+from meshq.core.protocol.message import DeadLetter, Request, Response, decode, encode
+from meshq.interfaces import Delivery, Publication, Published
 from tests.contract.broker.backends import published
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (

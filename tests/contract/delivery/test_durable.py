@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from meshq.core import topology
+from meshq.core.protocol import topology
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient
 from tests.contract.delivery.helpers import (

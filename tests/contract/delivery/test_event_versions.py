@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import all_brokers, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (
     EVENT,

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.ports import Published
+from meshq.core.protocol import topology
+from meshq.interfaces import Published
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
 from tests.contract.delivery.helpers import (
     EVENT,

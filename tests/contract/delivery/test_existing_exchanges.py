@@ -3,8 +3,8 @@
 import json
 from typing import Any
 
-from meshq.core import topology
-from meshq.ports import Publication, Published
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication, Published
 from tests.contract.broker.backends import published
 from tests.contract.delivery.brokers import rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient

@@ -14,10 +14,10 @@ import pytest
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
-from meshq.core import topology
-from meshq.core.message import CONTENT_TYPE
-from meshq.ports import Publication, QueueStats
-from meshq.scaling.sampling import Observation, Sampling
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.interfaces import Publication, QueueStats
+from meshq.scaling.sample_builder import Observation, Sampling
 from meshq.scaling.workloads import topics
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
 from tests.contract.delivery.external_client import ExternalClient

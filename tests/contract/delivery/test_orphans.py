@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from meshq.core import topology
-from meshq.ports import BrokerAway, QueueStats
+from meshq.core.protocol import topology
+from meshq.interfaces import BrokerAway, QueueStats
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
     EVENT,

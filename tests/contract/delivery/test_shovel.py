@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import Request, encode
-from meshq.ports import Publication, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, encode
+from meshq.interfaces import Publication, Published
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import pause, received, resume, wait_for_depth
 from tests.support.harness import Harness, Pod

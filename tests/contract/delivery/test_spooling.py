@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import decode
-from meshq.ports import Delivery
-from meshq_sidecar.outbound import spooling
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import decode
+from meshq.interfaces import Delivery
+from meshq_sidecar.outbound import spool_forwarder as spooling
 from tests.contract.broker.backends import Recorder
 from tests.contract.delivery.brokers import all_brokers, rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient

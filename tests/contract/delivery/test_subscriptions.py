@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq_sidecar.subscriptions import subscriptions
+from meshq.core.protocol import topology
+from meshq_sidecar.subscriptions import manager as subscriptions
 from tests.contract.delivery.brokers import all_brokers
 from tests.contract.delivery.helpers import (
     EVENT,

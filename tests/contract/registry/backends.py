@@ -9,9 +9,9 @@ import redis.asyncio
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.redis.registry import RedisRegistry
-from meshq.core.instances import Instance, Snapshot, State
 from meshq.core.names import parse_version
-from meshq.ports import Registry
+from meshq.core.registry.instances import Instance, Snapshot, State
+from meshq.interfaces import Registry
 from tests.support.registries import EmbeddedRegistryHub
 
 TTL_MS = 1000

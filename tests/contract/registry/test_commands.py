@@ -2,7 +2,7 @@
 
 import asyncio
 
-from meshq.core.instances import Commands, Load, Pause, State
+from meshq.core.registry.instances import Commands, Load, Pause, State
 from tests.contract.registry.backends import (
     DOWN_WITHIN,
     LONG_MS,

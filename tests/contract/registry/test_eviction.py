@@ -1,4 +1,4 @@
-"""The guard against mass expiry, over every registry there is (meshq/core/instances.py): who is given up when many leases run out.
+"""The guard against mass expiry, over every registry there is (meshq/core/registry/instances.py): who is given up when many leases run out.
 
 Those that live have a lease that outlasts the test, so that nobody has to renew for a thousand of them.
 """
@@ -7,8 +7,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
-from meshq.core.instances import Load, Snapshot, State, allowance
-from meshq.ports import Registry
+from meshq.core.registry.instances import Load, Snapshot, State, allowance
+from meshq.interfaces import Registry
 from tests.contract.registry.backends import (
     DOWN_WITHIN,
     LONG_MS,

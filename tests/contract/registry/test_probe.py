@@ -6,8 +6,8 @@ import redis
 from meshq.adapters.redis.probe import probe_redis
 from meshq.adapters.redis.scripts import library
 from meshq.adapters.redis.url import parse
-from meshq.core.findings import Finding, Health
-from meshq.core.rights import COMMANDS
+from meshq.core.acl.permissions import COMMANDS
+from meshq.core.diagnostics.findings import Finding, Health
 from tests.support.servers.find import own_redis
 from tests.support.servers.redis import RedisServer
 from tests.support.servers.redis_sets import RedisCluster, Sentinel

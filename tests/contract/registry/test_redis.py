@@ -10,7 +10,7 @@ import pytest
 
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.scripts import Keys, function
-from meshq.core.instances import (
+from meshq.core.registry.instances import (
     FORGET_AFTER_MS,
     GUARD_AFTER_RETURN_MS,
     Commands,
@@ -21,9 +21,9 @@ from meshq.core.instances import (
     State,
     allowance,
 )
-from meshq.core.instances import TTL_MS as USUAL_TTL_MS
-from meshq.core.policy import Policy
-from meshq.ports import Fenced, Registry, RegistryAway
+from meshq.core.registry.instances import TTL_MS as USUAL_TTL_MS
+from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import Fenced, Registry, RegistryAway
 from tests.contract.registry.backends import (
     DOWN_WITHIN,
     LONG_MS,
@@ -339,7 +339,7 @@ async def test_changed_survives_a_log_that_is_ahead(backend: RegistryOn) -> None
 @pytest.fixture
 def seldom_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """Followers read only what changed, however few there are."""
-    monkeypatch.setattr("meshq.adapters.redis.picture.READINGS", 1e-6)
+    monkeypatch.setattr("meshq.adapters.redis.snapshot.READINGS", 1e-6)
 
 
 async def reads(client: Any) -> int:
@@ -438,7 +438,7 @@ async def test_a_thousand_changes_a_second_keep_no_watcher_busy(backend: Registr
 async def test_many_instances_are_watched_without_a_connection_that_waits(
     backend: RegistryOn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.redis.picture.MANY", 0)
+    monkeypatch.setattr("meshq.adapters.redis.snapshot.MANY", 0)
     owner, reader = await backend.connect(), await backend.connect()
     await owner.register(instance("a", ttl_ms=60_000))
     before = await reader.snapshot()

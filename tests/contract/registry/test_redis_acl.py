@@ -15,16 +15,16 @@ import redis
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.scripts import Keys, function
 from meshq.adapters.redis.store import RedisStore
-from meshq.core import rights
-from meshq.core.continued import Lost
-from meshq.core.idempotency import Key
-from meshq.core.instances import Current, Load, State
-from meshq.core.known_subscriptions import Known
+from meshq.core.acl import permissions as rights
+from meshq.core.delivery.idempotency import Key
 from meshq.core.names import OPERATOR, BadName
-from meshq.core.policy import Policy
-from meshq.core.reports import Report
-from meshq.core.subscription_parsing import parse_short
-from meshq.ports import (
+from meshq.core.registry.instances import Current, Load, State
+from meshq.core.registry.load_reports import Report
+from meshq.core.registry.recovery import Lost
+from meshq.core.registry.route_policy import Policy
+from meshq.core.subscriptions.parser import parse_short
+from meshq.core.subscriptions.records import Known
+from meshq.interfaces import (
     BEGINNING,
     Announced,
     LastTry,

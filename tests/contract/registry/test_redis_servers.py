@@ -9,19 +9,29 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import redis
 
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.redis.connecting import Sentinels
+from meshq.adapters.redis.connection import Sentinels
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
 from meshq.adapters.redis.url import parse
 from meshq.adapters.tls import Renewed
-from meshq.core.idempotency import Key
-from meshq.core.instances import Load, State
+from meshq.core.delivery.idempotency import Key
 from meshq.core.names import OPERATOR
-from meshq.core.policy import Policy
-from meshq.core.reports import Report
-from meshq.ports import Announced, NotAllowed, Once, OnceState, Registry, RegistryAway, RequestRecord, Store, StoreAway
+from meshq.core.registry.instances import Load, State
+from meshq.core.registry.load_reports import Report
+from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import (
+    Announced,
+    NotAllowed,
+    Once,
+    OnceState,
+    Registry,
+    RegistryAway,
+    RequestRecord,
+    Store,
+    StoreAway,
+)
 from tests.contract.broker.backends import eventually
 from tests.contract.registry.backends import PROMPTLY, instance, only, waiting
 from tests.contract.store.backends import LONG, PATIENCE

@@ -1,4 +1,4 @@
-"""What meshq.ports.Registry promises, over every registry there is."""
+"""What meshq.interfaces.Registry promises, over every registry there is."""
 
 import asyncio
 import time
@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from meshq.core.instances import Load, Pause, Renewal, State
 from meshq.core.names import parse_version
-from meshq.core.policy import Policy
-from meshq.ports import Fenced, Registry
+from meshq.core.registry.instances import Load, Pause, Renewal, State
+from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import Fenced, Registry
 from tests.contract.registry.backends import (
     DOWN_WITHIN,
     LONG_MS,

@@ -1,14 +1,14 @@
-"""What meshq.ports.Registry promises to whoever scales services: reports, and who is to be woken. Over every registry there is."""
+"""What meshq.interfaces.Registry promises to whoever scales services: reports, and who is to be woken. Over every registry there is."""
 
 import asyncio
 import logging
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.instances import Load, State
-from meshq.core.reports import Calls, Report, Reported, Unready, Work
-from meshq.ports import BEGINNING, Announced, Registry
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Load, State
+from meshq.core.registry.load_reports import Calls, Report, Reported, Unready, Work
+from meshq.interfaces import BEGINNING, Announced, Registry
 from tests.contract.registry.backends import DOWN_WITHIN, LONG_MS, LONGER, PROMPTLY, SLOW_MS, RegistryBackend, instance
 from tests.contract.registry.redis_backends import RegistryOn
 from tests.support.users import limited

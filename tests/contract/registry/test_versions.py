@@ -5,11 +5,11 @@ from types import MappingProxyType
 
 import pytest
 
-from meshq.core.continued import Lost
-from meshq.core.instances import Current, Load, State
-from meshq.core.known_subscriptions import Known
-from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.subscription_parsing import parse
+from meshq.core.registry.instances import Current, Load, State
+from meshq.core.registry.recovery import Lost
+from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
+from meshq.core.subscriptions.parser import parse
+from meshq.core.subscriptions.records import Known
 from tests.contract.registry.backends import (
     DOWN_WITHIN,
     LONG_MS,

@@ -10,17 +10,17 @@ from typing import Any, NamedTuple, TypeVar
 import uvloop
 
 from meshq import Mesh, ServiceView, SyncMesh, SyncTicket
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.control.dead.letters import DeadLetters
-from meshq.control.dead.views import LetterFilter
-from meshq.core import topology
-from meshq.core.instances import Snapshot
-from meshq.messaging.handover import Handover
+from meshq.control.dead_letters.manager import DeadLetters
+from meshq.control.dead_letters.views import LetterFilter
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Snapshot
+from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
+from meshq.messaging.durable_publisher import Handover
 from meshq.messaging.sender import Denials
-from meshq.ports import Broker, Clock, QueueStats, Registry, Store
 from meshq.settings import load, with_instance
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import Held, Seen, orders

@@ -9,8 +9,8 @@ import redis.asyncio
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.idempotency import Keeping
-from meshq.ports import Store
+from meshq.core.delivery.idempotency import Keeping
+from meshq.interfaces import Store
 
 SHORT = 0.3
 """Seconds: of leases and windows that are to end. Real time on Redis, so nothing is expected to be there still."""

@@ -11,8 +11,8 @@ import pytest
 from meshq.adapters.redis.batching import MAX_ITEMS, MAX_WAITING
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
-from meshq.core.idempotency import LARGE_RESPONSE_BYTES, Keeping, Key
-from meshq.ports import Once, OnceState, RequestRecord, Store, StoreAway
+from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, Keeping, Key
+from meshq.interfaces import Once, OnceState, RequestRecord, Store, StoreAway
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG, PATIENCE, RedisStoreBackend
 from tests.support.fakes.doubles import turn

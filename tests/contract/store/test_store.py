@@ -1,4 +1,4 @@
-"""What meshq.ports.Store promises, over every store there is."""
+"""What meshq.interfaces.Store promises, over every store there is."""
 
 import asyncio
 import random
@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from meshq.core.idempotency import MAX_ANSWER, MAX_BESIDE_BODY, Keeping, Key
-from meshq.ports import LastTry, Once, OnceState, RequestRecord, Store
+from meshq.core.delivery.idempotency import MAX_ANSWER, MAX_BESIDE_BODY, Keeping, Key
+from meshq.interfaces import LastTry, Once, OnceState, RequestRecord, Store
 from tests.contract.store.backends import LONG, SHORT, StoreBackend
 
 NEW, RUNNING, REUSED = Once(OnceState.NEW), Once(OnceState.RUNNING), Once(OnceState.REUSED)

@@ -12,7 +12,7 @@ from typing import Any
 import msgpack
 
 from meshq.core.errors import Code
-from meshq.core.message import DeadLetter, Fault, Message, NativeMessage, Request, Response, decode, encode
+from meshq.core.protocol.message import DeadLetter, Fault, Message, NativeMessage, Request, Response, decode, encode
 
 FILE = Path(__file__).with_name("message-v1.json")
 
@@ -269,7 +269,7 @@ def vectors() -> dict[str, Any]:
     good = [(name, messages, b"".join(map(encode, messages)), True) for name, messages in GOOD]
     good += [(name, decode(wire), wire, False) for name, wire in LENIENT]
     return {
-        "format": "meshq message, wire version 1; the words are in meshq/core/message.py",
+        "format": "meshq message, wire version 1; the words are in meshq/core/protocol/message.py",
         "bytes": "in hexadecimal digits, here and in every field below that is bytes",
         "good": [
             {"name": name, "wire": wire.hex(), "canonical": canonical, "messages": [as_json(m) for m in messages]}

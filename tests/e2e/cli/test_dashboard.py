@@ -107,7 +107,7 @@ def test_a_page_whose_script_does_not_arrive_says_what_to_do(page: "Page", tmp_p
     write_mesh(tmp_path / "mesh", echo("orders", free_ports()))
     with running(tmp_path / "mesh", "--control-port", "0") as dev:
         dev.wait_for("the app is ready")
-        page.route("**/words.js", lambda route: route.abort(), times=1)
+        page.route("**/format.js", lambda route: route.abort(), times=1)
         page.goto(dev.control)
         page.wait_for_selector("text=reload the page")
         page.reload()

@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-from meshq.core.topology import shared
+from meshq.core.protocol.topology import shared
 from tests.support.servers.compose import VHOST, compose_cluster, compose_redis, load
 
 pytestmark = pytest.mark.docker

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from meshq.core.http import HttpResponse
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.browser import browser_page
 from tests.support.gateway import RunningGateway, run
 from tests.support.http_tools import PATIENCE, Handler

@@ -29,11 +29,11 @@ from meshq.cli import kubectl
 from meshq.cli.main import app
 from meshq.core.names import OPERATOR
 from meshq.core.scaling.deployment import ClusterFault
+from meshq.interfaces import Clock
 from meshq.kube.inject import inject
 from meshq.kube.install import CHART, manifests
 from meshq.kube.pod import SidecarChoice
 from meshq.kube.webhook import OwnCertificate, Webhook
-from meshq.ports import Clock
 from meshq.settings import BadSettings
 from tests.e2e.kubernetes.nodes import Containers, Processes
 from tests.support import ROOT

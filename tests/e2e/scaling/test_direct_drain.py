@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.kubernetes import Kubernetes, ServiceAccount
-from meshq.core.instances import EMPTY, Instance, Snapshot, State
+from meshq.core.registry.instances import EMPTY, Instance, Snapshot, State
 from meshq.scaling.app import instances
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
 from tests.support.fakes.kube_api import KubeApi, serving

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import pika
 import pytest
 
-from meshq.core import topology
+from meshq.core.protocol import topology
 from tests.support.processes.pods import PATIENCE, mesh
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster

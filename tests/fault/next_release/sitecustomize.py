@@ -6,7 +6,8 @@ from typing import Any
 
 import msgpack
 
-from meshq.core import message, reports
+from meshq.core.protocol import message
+from meshq.core.registry import load_reports as reports
 
 MORE = {"later": [1, {"more": "x"}]}
 

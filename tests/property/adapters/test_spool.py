@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.adapters.spool.disk import DiskSpool, pack, unpack
-from meshq.ports import Publication, Spooled, SpoolRecord
+from meshq.interfaces import Publication, Spooled, SpoolRecord
 from tests.support.spools import appended, filled, ids, left, life, publication, taken
 
 MEMORY = "/dev/shm" if Path("/dev/shm").is_dir() else None

@@ -13,9 +13,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
-from meshq.dns.forwarding import Done, Forwarder, Question
+from meshq.dns.forwarder import Done, Forwarder, Question
 from meshq.dns.resolv import ClusterZone, Zone, cluster_of, read_resolv_conf, service_of
-from meshq.dns.responding import HEADER, SIZE, Responder
+from meshq.dns.responder import HEADER, SIZE, Responder
 from meshq.dns.server import RESULTS
 from tests.support.dns_servers import instance, picture
 

@@ -5,7 +5,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from meshq.messaging.outgoing import Full, PendingCalls
+from meshq.messaging.call_batcher import Full, PendingCalls
 
 LIMIT, LIMIT_BYTES = 600, 40_000
 names = st.integers(0, 700).map(str)

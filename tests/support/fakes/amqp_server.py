@@ -8,7 +8,7 @@ import pika
 import pika.frame
 from pika import spec
 
-from meshq.core.topology import CALLS
+from meshq.core.protocol.topology import CALLS
 
 SECONDS = 60
 

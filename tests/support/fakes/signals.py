@@ -1,4 +1,4 @@
-"""`meshq.scaling.figures.Signals` whose decisions a test sets."""
+"""`meshq.scaling.signals.Signals` whose decisions a test sets."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from meshq.core.names import topic
-from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
-from meshq.scaling.figures import Signal
+from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
+from meshq.scaling.signals import Signal
 
 NOW_MS = 2_000_000_000_000
 TERMS: Mapping[str, float | None] = {"arrivalRate": 12.5, "serviceSeconds": 0.05, "oldestAgeSeconds": 1.5}

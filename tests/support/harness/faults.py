@@ -14,7 +14,7 @@ import pytest
 
 from meshq.adapters import sqlite
 from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.ports import Delivery, Publication, Published, RegistryAway, ReplyHandler, StoreAway
+from meshq.interfaces import Delivery, Publication, Published, RegistryAway, ReplyHandler, StoreAway
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness

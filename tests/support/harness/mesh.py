@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 
 import meshq_sidecar.app
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.consumer import AmqpDelivery
 from meshq.adapters.clock import ManualClock, SystemClock
@@ -27,7 +27,7 @@ from meshq.adapters.tls import SYSTEM
 from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import Control, management, mesh_on
 from meshq.dns.resolv import read_resolv_conf
-from meshq.ports import Broker, Publication, Published, QueueStats
+from meshq.interfaces import Broker, Publication, Published, QueueStats
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult

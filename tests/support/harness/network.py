@@ -12,7 +12,7 @@ import pytest
 
 from meshq.adapters.http import sockets
 from meshq.dns import server as dns_server
-from meshq.testing.memory import End
+from meshq.testing.memory_transport import End
 
 FIRST_PORT = 10_000
 WILDCARDS = ("0.0.0.0", "::")

@@ -12,8 +12,8 @@ from meshq import logs
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.instances import Instance, State
 from meshq.core.names import parse_version
+from meshq.core.registry.instances import Instance, State
 from meshq.settings import load, with_instance
 from meshq_sidecar.app import Sidecar
 from tests.support.registries import EmbeddedRegistryHub

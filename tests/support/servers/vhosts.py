@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pika
 import pytest
 
-from meshq.core import topology
+from meshq.core.protocol import topology
 from tests.support.servers.rabbitmq import Cluster
 
 _SPARE: dict[Cluster, list[str]] = {}

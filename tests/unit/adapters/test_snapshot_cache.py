@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.picture_file import PictureFile, cache_folder
-from meshq.core.instances import Commands, Current, Instance, Load, Pause, ServiceRecord, Snapshot, State
+from meshq.adapters.snapshot_cache import PictureFile, cache_folder
 from meshq.core.names import parse_version
-from meshq.core.picture_format import KeptPicture, decode_picture, encode_picture
-from meshq.core.subscriptions import Declaration, Mode
+from meshq.core.registry.instances import Commands, Current, Instance, Load, Pause, ServiceRecord, Snapshot, State
+from meshq.core.registry.snapshot_codec import KeptPicture, decode_picture, encode_picture
+from meshq.core.subscriptions.model import Declaration, Mode
 from tests.support.policies import parse_policy
 
 URL = "redis://:secret@h:6379/0"
@@ -122,7 +122,7 @@ def test_one_that_is_too_large_is_not_written(
     file: PictureFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     file.save(PICTURE, 1)
-    monkeypatch.setattr("meshq.adapters.picture_file.MAX_BYTES", 100)
+    monkeypatch.setattr("meshq.adapters.snapshot_cache.MAX_BYTES", 100)
     file.save(PICTURE, 2)
     assert "more than the limit" in caplog.text
     assert file.load() is None, "nor read"

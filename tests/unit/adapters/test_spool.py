@@ -14,7 +14,7 @@ import pytest
 from meshq.adapters.lock import Unusable
 from meshq.adapters.spool import disk
 from meshq.adapters.spool.disk import ROW_BYTES, DiskSpool
-from meshq.ports import Publication, Spool, Spooled
+from meshq.interfaces import Publication, Spool, Spooled
 from tests.contract.broker.backends import Recorder, eventually
 from tests.support.spools import appended, filled, ids, left, life, publication, taken
 

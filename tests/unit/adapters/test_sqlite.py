@@ -11,8 +11,8 @@ import pytest
 
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core import topology
-from meshq.ports import Publication, Published
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication, Published
 from tests.support.harness import Harness
 
 FULL = 2

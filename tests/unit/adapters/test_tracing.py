@@ -8,12 +8,12 @@ import pytest
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from meshq.adapters import choose
+from meshq.adapters import factory as choose
 from meshq.adapters.clock import ManualClock
-from meshq.core.call import read_call
 from meshq.core.http import HttpRequest, header
+from meshq.core.protocol.call import read_call
 from meshq.core.selectors import parse_address
-from meshq.ports import Spans
+from meshq.interfaces import Spans
 from meshq_sidecar.app import Sidecar
 from tests.support.fakes.collector import collecting
 from tests.support.harness import AppRequest, Harness

@@ -18,10 +18,12 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
 from meshq import __version__
-from meshq.cli import asking, show, tables
-from meshq.cli.examples import EXAMPLES
+from meshq.cli import connect as asking
+from meshq.cli import output as show
+from meshq.cli import tables
+from meshq.cli.help_examples import EXAMPLES
 from meshq.cli.main import app
-from meshq.cli.show import Format
+from meshq.cli.output import Format
 from meshq.control.tokens import Tokens
 from meshq.core.units import counted
 from meshq.dev.meshfile import LEAST

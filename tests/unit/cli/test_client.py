@@ -14,9 +14,11 @@ import pytest
 import typer
 
 from meshq.adapters.clock import ManualClock
-from meshq.cli import asking, commands, reach
-from meshq.cli.asking import ask, request
-from meshq.cli.direct import Direct
+from meshq.cli import client as reach
+from meshq.cli import connect as asking
+from meshq.cli.commands import instances as commands
+from meshq.cli.connect import ask, request
+from meshq.cli.direct_client import Direct
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.dev.state import FILE, FOLDER
 

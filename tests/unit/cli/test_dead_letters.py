@@ -7,12 +7,13 @@ import pytest
 from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
-from meshq.cli import dead as cli_dead
+from meshq.cli.client import MeshAway, Reach
+from meshq.cli.commands import dead_letters as cli_dead
 from meshq.cli.main import app
-from meshq.cli.reach import MeshAway, Reach
-from meshq.cli.show import as_text
-from meshq.core import dead, topology
-from meshq.core.dead import MAX_REPLAYS
+from meshq.cli.output import as_text
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import MAX_REPLAYS
 from tests.support.control import (
     BILLING,
     ORDERS,
@@ -153,7 +154,7 @@ async def test_drop(harness: Harness) -> None:
 async def test_on_a_terminal_all_of_them_are_asked_for(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
-    from meshq.cli import dead as command
+    from meshq.cli.commands import dead_letters as command
 
     class Terminal:
         def isatty(self) -> bool:

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Any
 
-from meshq.cli.scale import status_table, terms_table
-from meshq.cli.show import as_text
+from meshq.cli.commands.scale import status_table, terms_table
+from meshq.cli.output import as_text
 from meshq.scaling import models
 from tests.support.fakes.signals import AWAY, never_counted, signal, stale
 

@@ -10,7 +10,7 @@ import typer
 from ruamel.yaml import YAML
 from typer.testing import CliRunner
 
-from meshq.cli.scale import simulate
+from meshq.cli.commands.scale import simulate
 
 APP = typer.Typer(pretty_exceptions_enable=False)
 APP.command("simulate")(simulate)

@@ -10,17 +10,17 @@ from textual.pilot import Pilot
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.cli.reach import ControlApi
-from meshq.cli.show import as_text
+from meshq.cli.client import ControlApi
+from meshq.cli.output import as_text
 from meshq.cli.top import views
 from meshq.cli.top.feed import Overview, Record
 from meshq.cli.top.screen import Confirmation, Rows, Top
 from meshq.control import SERVICE
 from meshq.control.app import Control, mesh_on
-from meshq.core import topology
-from meshq.core.instances import Instance, State
 from meshq.core.names import parse_version
-from meshq.ports import Publication, QueueStats
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Instance, State
+from meshq.interfaces import Publication, QueueStats
 
 PATIENCE = 120.0
 LOOK_EVERY = 0.5

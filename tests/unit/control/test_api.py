@@ -15,12 +15,12 @@ from meshq.control import SERVICE
 from meshq.control.app import Control, ask_host
 from meshq.control.mesh import ControlledMesh
 from meshq.control.queues import retrying, rows
-from meshq.core import topology
-from meshq.core.instances import Instance, State
 from meshq.core.names import Version
-from meshq.core.reports import Report, Reported, Work
-from meshq.core.topology import QueueName, read_name
-from meshq.ports import QueueStats, RegistryAway
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import QueueName, read_name
+from meshq.core.registry.instances import Instance, State
+from meshq.core.registry.load_reports import Report, Reported, Work
+from meshq.interfaces import QueueStats, RegistryAway
 from tests.support.http_tools import connected
 from tests.support.registries import EmbeddedRegistryHub
 

@@ -6,8 +6,8 @@ import pytest
 from fastapi import APIRouter
 from fastapi.routing import APIRoute, iter_route_contexts
 
-from meshq.control.access import Access
 from meshq.control.api import application
+from meshq.control.authorization import Access
 from meshq.control.tokens import Tokens, parse_secrets
 from meshq.core.http import HttpRequest
 from meshq.web import permission_of

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshq.control.checkup import (
+from meshq.control.checks import (
     BrokerFacts,
     ShownCertificate,
     Size,
@@ -16,10 +16,10 @@ from meshq.control.checkup import (
     of_redis,
     size_of,
 )
-from meshq.core import topology
-from meshq.core.findings import Finding, Health, is_late
-from meshq.core.instances import Load, State
-from meshq.core.reports import Report
+from meshq.core.diagnostics.findings import Finding, Health, is_late
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Load, State
+from meshq.core.registry.load_reports import Report
 from tests.support.control import (
     declare,
     publish,

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from meshq.cli import removing as command
-from meshq.core import topology
-from meshq.core.instances import Instance, State
+from meshq.cli.commands import cleanup as command
 from meshq.core.names import Version
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Instance, State
 from tests.support.control import (
     declare,
     existing_queues,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.instances import Load, State
+from meshq.core.registry.instances import Load, State
 from tests.support.control import (
     get_instance,
     register,
@@ -174,7 +174,7 @@ async def test_a_read_waits_for_a_change(harness: Harness, path: str) -> None:
 
 
 async def test_disconnect_ends_a_blocking_query(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.control.pictures.MAX_WAITING", 1)
+    monkeypatch.setattr("meshq.control.registry_cache.MAX_WAITING", 1)
     index = (await harness.control("GET /v1/services")).headers.get("Meshq-Index", "")
     waiting = harness.spawn(harness.control(f"GET /v1/services?index={index}&wait=10m"))
     await harness.settle()

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from meshq.control.migration import of_queue, of_share, settings, shares
-from meshq.core import topology
-from meshq.core.findings import Health
-from meshq.core.subscription_parsing import parse
+from meshq.core.diagnostics.findings import Health
+from meshq.core.protocol import topology
+from meshq.core.subscriptions.parser import parse
 
 
 def consumer(channel: str, tag: str = "ctag1", prefetch: int = 10, *, acks: bool = True) -> dict[str, Any]:

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from meshq.control.access import Access
 from meshq.control.app import mesh_on
+from meshq.control.authorization import Access
 from meshq.control.overview import live, problems
 from meshq.control.overview.rates import Flow, Rates, Throughput
 from meshq.control.overview.state import changes, overview, topics
-from meshq.core import topology
-from meshq.core.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
-from meshq.core.reports import Calls, Report, Reported, Unready, Work
-from meshq.core.views import timestamp
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import EMPTY, Instance, Load, ServiceRecord, Snapshot, State
+from meshq.core.registry.load_reports import Calls, Report, Reported, Unready, Work
+from meshq.core.registry.views import timestamp
 from tests.support.control import (
     register,
 )

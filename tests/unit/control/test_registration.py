@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from meshq.control.tokens import Tokens
-from meshq.core.instances import Load, State
 from meshq.core.names import Version
+from meshq.core.registry.instances import Load, State
 from tests.support.control import (
     OLD_SECRET,
     SECRET,

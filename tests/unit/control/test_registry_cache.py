@@ -8,12 +8,12 @@ import pytest
 
 from meshq.control.app import mesh_on
 from meshq.control.errors import Unreachable
-from meshq.control.pictures import CurrentPicture
 from meshq.control.registration import deregister, register
+from meshq.control.registry_cache import CurrentPicture
 from meshq.core.errors import Code, Refused
-from meshq.core.instances import Instance, Snapshot, State
 from meshq.core.names import Version
-from meshq.core.policy import Policy
+from meshq.core.registry.instances import Instance, Snapshot, State
+from meshq.core.registry.route_policy import Policy
 from tests.support import control
 from tests.support.harness import Harness
 
@@ -124,7 +124,7 @@ async def test_concurrent_requests_share_the_load_reports(harness: Harness) -> N
 async def test_blocking_queries_beyond_the_limit_are_rejected(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.control.pictures.MAX_WAITING", 3)
+    monkeypatch.setattr("meshq.control.registry_cache.MAX_WAITING", 3)
     cache, _ = connect(harness)
     index = 0
 

@@ -7,14 +7,14 @@ from typing import cast
 import pytest
 
 from meshq.adapters.clock import SystemClock
-from meshq.control import retiring
-from meshq.control.pictures import CurrentPicture
-from meshq.control.retiring import LEFT, UNKNOWN, Retirement, Retiring, ServiceMajor, of_queues
-from meshq.core import topology
-from meshq.core.instances import Load, State
-from meshq.core.subscription_parsing import parse_short
-from meshq.core.topology import Topology
-from meshq.ports import Broker, BrokerState, QueueStats
+from meshq.control import retire as retiring
+from meshq.control.registry_cache import CurrentPicture
+from meshq.control.retire import LEFT, UNKNOWN, Retirement, Retiring, ServiceMajor, of_queues
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Topology
+from meshq.core.registry.instances import Load, State
+from meshq.core.subscriptions.parser import parse_short
+from meshq.interfaces import Broker, BrokerState, QueueStats
 from tests.support.control import (
     declare,
     existing_queues,

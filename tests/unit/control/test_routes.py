@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from meshq.cli import reach
-from meshq.core.policy import WhenAbsent
+from meshq.cli import client as reach
+from meshq.core.registry.route_policy import WhenAbsent
 from tests.support.control import (
     register,
 )

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.instances import State
-from meshq.core.subscription_parsing import parse_short
-from meshq.core.subscriptions import Mode, Subscription
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import State
+from meshq.core.subscriptions.model import Mode, Subscription
+from meshq.core.subscriptions.parser import parse_short
 from tests.support.control import (
     declare,
     publish,

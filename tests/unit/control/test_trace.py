@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.control.dead.letters import DeadLetters
+from meshq.control.dead_letters.manager import DeadLetters
 from meshq.control.errors import Unreachable
 from meshq.control.trace import Traces, compose
+from meshq.core.diagnostics.journal import LARGEST, MOST, MOST_BYTES, Journal, is_meant
 from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse, as_json
-from meshq.core.instances import ADMIN, Instance, ServiceRecord, Snapshot, State
-from meshq.core.journal import LARGEST, MOST, MOST_BYTES, Journal, is_meant
-from meshq.core.message import Request
 from meshq.core.names import parse_version
+from meshq.core.protocol.message import Request
+from meshq.core.registry.instances import ADMIN, Instance, ServiceRecord, Snapshot, State
 from meshq.logs import JsonLines
 from meshq_sidecar.api import access_log
 from tests.support.harness import Harness

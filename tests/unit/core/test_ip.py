@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.addresses import is_forbidden
+from meshq.core.ip import is_forbidden
 
 HERE = ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1", "::127.0.0.1", "0.0.0.0", "::", "169.254.169.254", "169.254.170.2"]  # fmt: skip
 LINK = ["fe80::1", "fe80::1%eth0", "224.0.0.1", "ff02::1", "255.255.255.255"]

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from meshq.core.names import EventAddress
-from meshq.core.policy import RetryPolicy
-from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.registry.route_policy import RetryPolicy
+from meshq.core.scaling.model import ScalingPolicy
 from meshq.core.selectors import parse_address
-from meshq.core.subscriptions import Mode, Pattern, Subscription
+from meshq.core.subscriptions.model import Mode, Pattern, Subscription
 from meshq.dev import banner, meshfile
 from meshq.dev.meshfile import MeshFile
 from meshq.dev.plan import Plan, make_plan

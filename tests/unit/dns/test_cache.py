@@ -8,9 +8,9 @@ from dns.message import Message
 from dns.rdatatype import A
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.instances import EMPTY
-from meshq.dns.forwarding import MAX_KEPT, OVERHEAD, Cache, Forwarder, Question, lifetime
-from meshq.dns.responding import Responder
+from meshq.core.registry.instances import EMPTY
+from meshq.dns.forwarder import MAX_KEPT, OVERHEAD, Cache, Forwarder, Question, lifetime
+from meshq.dns.responder import Responder
 from meshq.dns.server import RESULTS
 from tests.support.dns_servers import ZONE
 
@@ -71,7 +71,7 @@ def test_what_may_not_be_kept_is_not() -> None:
 
 
 def test_the_least_used_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.dns.forwarding.MAX_ENTRIES", 2)
+    monkeypatch.setattr("meshq.dns.forwarder.MAX_ENTRIES", 2)
     cache = Cache()
     put(cache, "a", 100.0)
     put(cache, "b", 100.0)
@@ -82,7 +82,7 @@ def test_the_least_used_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     size = len(answer(f"www.example. 60 TXT {'x' * 250}").wire or b"") + OVERHEAD
-    monkeypatch.setattr("meshq.dns.forwarding.MAX_BYTES", 2 * size)
+    monkeypatch.setattr("meshq.dns.forwarder.MAX_BYTES", 2 * size)
     cache = Cache()
     for name in "abc":
         put(cache, name, 100.0, text="x" * 250)

@@ -11,7 +11,7 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from meshq.dns import forwarding
+from meshq.dns import forwarder as forwarding
 from tests.support.dns_servers import (
     LOOPBACK,
     PATIENCE,

@@ -7,7 +7,7 @@ import pytest
 from dns.message import Message
 from dns.rdatatype import RdataType as Kind
 
-from meshq.core.instances import EMPTY, State
+from meshq.core.registry.instances import EMPTY, State
 from meshq.dns.names import MOST_RECORDS, NEGATIVE_TTL, Names
 from meshq.dns.resolv import ClusterZone, Zone
 from tests.support.dns_servers import instance, picture, rcode, texts

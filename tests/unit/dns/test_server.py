@@ -14,8 +14,8 @@ import dns.rcode
 import pytest
 
 from meshq.adapters.clock import SystemClock
-from meshq.core.instances import EMPTY, State
-from meshq.dns import responding
+from meshq.core.registry.instances import EMPTY, State
+from meshq.dns import responder as responding
 from meshq.dns import server as dns_server
 from meshq.dns.resolv import Zone
 from meshq.dns.server import DnsServer, system_resolv_conf

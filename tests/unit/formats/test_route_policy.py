@@ -10,9 +10,9 @@ from pydantic import ValidationError
 from ruamel.yaml import YAML
 
 from meshq.adapters.redis.records import read_policy
-from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.policy_codec import decode_policy, parse_retry, policy_as_json
-from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
+from meshq.core.registry.route_policy_codec import decode_policy, parse_retry, policy_as_json
+from meshq.core.scaling.model import ScalingPolicy
 from meshq.formats.route_policy import RoutePolicy, doubts
 from meshq.formats.scaling_policy import parse_text_settings
 from tests.support.policies import parse_policy

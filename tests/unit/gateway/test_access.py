@@ -16,14 +16,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.http import Headers, HttpResponse, header
-from meshq.gateway import config, rates
+from meshq.gateway import config
+from meshq.gateway import rate_limit as rates
 from meshq.gateway.access import AccessGuard, AccessGuards, read_clients
 from meshq.gateway.config import AccessRules, ClientLimit, Cors
 from meshq.gateway.cors import PreparedCors
 from meshq.gateway.matching import Asked
-from meshq.gateway.rates import ClientRate, SharedRates
+from meshq.gateway.rate_limit import ClientRate, SharedRates
 from meshq.gateway.rules import prepare
-from meshq.ports import StoreAway
+from meshq.interfaces import StoreAway
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, run
 
@@ -158,7 +159,7 @@ class AwayStore(EmbeddedStore):
 
 
 def test_gateways_count_together(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", "meshq.gateway.rates")
+    caplog.set_level("INFO", "meshq.gateway.rate_limit")
     clock = ManualClock()
     limit = ClientLimit.model_validate({"requests": 4, "per": "1m"})
 

@@ -7,14 +7,14 @@ from typing import cast
 
 import pytest
 
+from meshq.core.delivery.results import as_result
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
-from meshq.core.message import Fault
-from meshq.core.results import as_result
-from meshq.gateway.later import Later, Outcome
+from meshq.core.protocol.message import Fault
+from meshq.gateway.async_results import Later, Outcome
 from meshq.gateway.matching import RouteTable
 from meshq.gateway.rules import Rules
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.fakes.doubles import until
 from tests.support.fakes.exchange import OneExchange, field
 from tests.support.gateway import RunningGateway, becomes, run

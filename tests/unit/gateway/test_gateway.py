@@ -16,12 +16,12 @@ import trustme
 
 from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse, header
-from meshq.core.instances import State
+from meshq.core.registry.instances import State
 from meshq.gateway import config
 from meshq.gateway.app import Listeners, Place
 from meshq.gateway.config import Sources
-from meshq.gateway.forwarding import Peer
-from meshq.ports import Exchange, HttpHandler
+from meshq.gateway.forwarded_headers import Peer
+from meshq.interfaces import Exchange, HttpHandler
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, becomes, run
 from tests.support.http_tools import PATIENCE, Answer, Handler, MemoryTransport, connected, echo, within

@@ -15,7 +15,7 @@ from meshq.core.scaling.deployment import ClusterFault
 from meshq.gateway import config
 from meshq.gateway.access import AccessGuards
 from meshq.gateway.config import Certificate, FromKubernetes, HttpRoute, Listener, Sources
-from meshq.gateway.kube.follow import Follower, ReplicaState
+from meshq.gateway.kube.controller import Follower, ReplicaState
 from meshq.gateway.kube.objects import Kind, Objects, name_of, selects
 from meshq.gateway.kube.translate import Translated, translate
 from meshq.gateway.matching import Asked
@@ -723,7 +723,7 @@ def test_unsupported_gateway_setting_is_reported(old: str, new: str, expected: o
 
 
 class Quiet:
-    """A meshq.gateway.kube.follow.KubernetesApi that is empty, never changes, and takes everything."""
+    """A meshq.gateway.kube.controller.KubernetesApi that is empty, never changes, and takes everything."""
 
     async def objects(self, path: str) -> tuple[list[Any], str]:
         return [], "1"

@@ -7,7 +7,7 @@ import pytest
 from meshq.core.http import header
 from meshq.gateway import config
 from meshq.gateway.config import GatewayFile, HttpRoute, PathModifier, Redirect
-from meshq.gateway.forwarding import Peer, introduce, within
+from meshq.gateway.forwarded_headers import Peer, introduce, within
 from meshq.gateway.matching import RouteTable, normal_path
 from meshq.gateway.rules import PreparedRule, location, new_path, taken_off
 from meshq.settings import BadSettings

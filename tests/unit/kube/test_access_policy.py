@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.control.app import read_settings
-from meshq.core.definitions import differences, user
-from meshq.core.rights import mesh_rules, service_rules
-from meshq.core.topology import REPLIES
+from meshq.core.acl.definitions import differences, user
+from meshq.core.acl.permissions import mesh_rules, service_rules
+from meshq.core.protocol.topology import REPLIES
 from meshq.formats.access_policy import AccessPolicy
-from meshq.kube.access import Passwords, for_topology_operator, in_cluster, on_broker, on_redis
+from meshq.kube.access_policy import Passwords, for_topology_operator, in_cluster, on_broker, on_redis
 from meshq.settings import BadSettings
 from tests.support.kube_schema import faults
 from tests.support.policies import parse_access

@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 from meshq.cli import kubectl
-from meshq.core.findings import Health
-from meshq.kube.checkup import ClusterFacts, Trial, left_out, of_cluster
+from meshq.core.diagnostics.findings import Health
+from meshq.kube.checks import ClusterFacts, Trial, left_out, of_cluster
 from meshq.kube.install import manifests
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)

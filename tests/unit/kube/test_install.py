@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from meshq import __version__
 from meshq.cli.main import app
-from meshq.control.access import Access
+from meshq.control.authorization import Access
 from meshq.gateway.kube.services import PORTS
 from meshq.kube.install import CHART, manifests
 from tests.support.documents import code_blocks

@@ -9,7 +9,7 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.core.http import Failed, Failure, HttpRequest, HttpResponse
-from meshq.core.sizes import Unread
+from meshq.core.traffic.limits import Unread
 from meshq.link import frames as link_frames
 from meshq.link.connection import HELLO_WITHIN, PIPELINED_PINGS, STALLED, WAITING_MOST, Link
 from meshq.link.frames import MAX_BODY, FrameKind, Hello, Pong

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.message import DecodeError
+from meshq.core.protocol.message import DecodeError
 from meshq.link import frames
 from meshq.link.frames import MAX_BODY, MAX_FRAME, FrameReader, Hello, TooLong
 from tests.data.vectors.write_link_v1 import FILE, as_json, frame, from_json, only, vectors

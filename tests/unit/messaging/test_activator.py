@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core.instances import Instance, State
 from meshq.core.names import parse_version
-from meshq.messaging import waking
-from meshq.ports import Announced
+from meshq.core.registry.instances import Instance, State
+from meshq.interfaces import Announced
+from meshq.messaging import activator as waking
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}

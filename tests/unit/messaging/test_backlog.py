@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from meshq.core.topology import partition_of
+from meshq.core.protocol.topology import partition_of
+from meshq.interfaces import BrokerAway, QueueStats
 from meshq.messaging import sender
-from meshq.ports import BrokerAway, QueueStats
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}

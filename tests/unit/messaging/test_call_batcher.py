@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
-from meshq.core.message import DeadLetter, Fault, Request, Response, decode, encode
 from meshq.core.names import parse_version
-from meshq.core.sizes import PACK_BYTES, groups, less, room_for_calls
+from meshq.core.protocol.message import DeadLetter, Fault, Request, Response, decode, encode
+from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
+from meshq.core.traffic.limits import PACK_BYTES, groups, less, room_for_calls
 from tests.support.harness import Harness, Pod
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.messaging.outgoing import Full, PendingCalls
+from meshq.messaging.call_batcher import Full, PendingCalls
 
 
 def test_a_call_is_taken_out_once() -> None:

@@ -1,7 +1,7 @@
 """What the broker refuses us is not tried again for a while: each time costs the channel that all others are on."""
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.topology import CALLS, REPLIES, delay_key
+from meshq.core.protocol.topology import CALLS, REPLIES, delay_key
 from meshq.messaging.sender import ANSWERS_DENIED_FOR, DENIED_FOR, MOST_UNANSWERED, UNPROVED, Denials
 
 

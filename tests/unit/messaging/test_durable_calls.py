@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from meshq.core import topology
-from meshq.messaging import waited
-from meshq.ports import Published
+from meshq.core.protocol import topology
+from meshq.interfaces import Published
+from meshq.messaging import request_reply as waited
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}

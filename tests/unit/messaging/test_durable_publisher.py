@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.adapters.spool.file import SpoolFile
-from meshq.core.topology import partition_of
-from meshq.messaging import handover
-from meshq.ports import Publication, Published
+from meshq.adapters.spool.storage import SpoolFile
+from meshq.core.protocol.topology import partition_of
+from meshq.interfaces import Publication, Published
+from meshq.messaging import durable_publisher as handover
 from tests.support.harness import Harness, Pod
 
 SINK = json.dumps([{"event": "orders.placed", "to": {"exchange": "shop", "key": "placed"}}])

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.ports import Publication, Published
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication, Published
 from tests.support.harness import Harness, Pod
 
 ASYNC = {"Meshq-Async": "1"}

@@ -7,14 +7,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.call import MAX_METHOD
 from meshq.core.errors import Code
-from meshq.core.instances import Instance, State
-from meshq.core.message import Fault, Request, Response, decode, encode
 from meshq.core.names import parse_version
-from meshq.messaging import waited
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.call import MAX_METHOD
+from meshq.core.protocol.message import Fault, Request, Response, decode, encode
+from meshq.core.registry.instances import Instance, State
+from meshq.interfaces import Publication
+from meshq.messaging import request_reply as waited
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness, Pod
 

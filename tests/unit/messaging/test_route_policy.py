@@ -9,9 +9,9 @@ from urllib.parse import quote
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import Request, decode
-from meshq.ports import Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, decode
+from meshq.interfaces import Published
 from tests.support.harness import Harness, Pod, Response
 
 Headers = dict[str, str]

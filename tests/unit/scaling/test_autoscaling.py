@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication
 from meshq.scaling.app import instances
 from meshq.scaling.direct import DirectScaler, Drains, ScaledDeployment
 from meshq.scaling.keda import KedaScaler

@@ -4,12 +4,12 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
-from meshq.core.reports import Report
-from meshq.ports import QueueStats
-from meshq.scaling.pending import MeshFigures, besides, messages
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
+from meshq.core.registry.load_reports import Report
+from meshq.interfaces import QueueStats
+from meshq.scaling.backlog import MeshFigures, besides, messages
 from meshq.scaling.subscriptions import SubscriptionBacklogs
 from meshq.scaling.workloads import topics
 

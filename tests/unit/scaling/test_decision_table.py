@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from meshq.core.names import parse_version
-from meshq.core.scaling.values import EVERY, Sample, ScalingPolicy
-from meshq.scaling.table import SignalTable
+from meshq.core.scaling.model import EVERY, Sample, ScalingPolicy
+from meshq.scaling.decision_table import SignalTable
 from meshq.scaling.workloads import Topic
 from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NOTHING
 

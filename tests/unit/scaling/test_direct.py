@@ -12,14 +12,14 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.kubernetes import Kubernetes, ServiceAccount, in_cluster
-from meshq.core.instances import Commands, Instance, Load, State
 from meshq.core.names import Version, instance_id
+from meshq.core.registry.instances import Commands, Instance, Load, State
 from meshq.core.scaling.deployment import ClusterFault, Occupant, Pod, host_part, planned, pod_of
-from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
-from meshq.ports import RegistryAway
+from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
+from meshq.interfaces import RegistryAway
 from meshq.scaling.direct import PATIENCE, DirectScaler, Drains, ScaledDeployment, parse_target, parse_targets
 from meshq.scaling.external_metrics import why_not_served
-from meshq.scaling.figures import Signal
+from meshq.scaling.signals import Signal
 from meshq.tasks import Tasks
 from tests.support.fakes.doubles import until
 from tests.support.fakes.kube_api import COST, KubeApi, serving

@@ -9,8 +9,8 @@ from fastapi.testclient import TestClient
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
-from meshq.scaling.figures import GAUGES, LABELS, rows
 from meshq.scaling.http import create_app
+from meshq.scaling.signals import GAUGES, LABELS, rows
 from tests.support.fakes.signals import AWAY, ToldSignals, never_counted, signal, stale
 
 V2 = (("service", "orders"), ("topic", "orders.v2"), ("version", "2"))

@@ -7,7 +7,7 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.ports import Store, StoreAway
+from meshq.interfaces import Store, StoreAway
 from meshq.scaling.sampler import LEASE, RENEW_EVERY, Leading
 from meshq.tasks import Tasks
 from tests.support.virtual_time import pass_time, run

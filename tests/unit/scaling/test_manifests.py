@@ -15,7 +15,7 @@ from ruamel.yaml import YAML
 from typer.testing import CliRunner, Result
 
 from meshq.adapters.kubernetes import EXTERNAL_METRICS
-from meshq.cli.scale import manifest
+from meshq.cli.commands.scale import manifest
 from meshq.scaling.direct import ScaledDeployment, parse_targets
 from meshq.scaling.external_metrics import GROUP_VERSION
 from meshq.scaling.keda import Trigger, read

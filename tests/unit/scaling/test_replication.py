@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from meshq.core.scaling.values import EVERY
-from meshq.ports import Announced
-from meshq.scaling.agreeing import ORDERED_WITHIN
+from meshq.core.scaling.model import EVERY
+from meshq.interfaces import Announced
+from meshq.scaling.replication import ORDERED_WITHIN
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import Harness
 

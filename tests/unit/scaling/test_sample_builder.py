@@ -5,16 +5,16 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
-from meshq.core.reports import Calls, Report, Reported, Work
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
+from meshq.core.registry.load_reports import Calls, Report, Reported, Work
 from meshq.core.scaling.arrivals import counted
-from meshq.core.scaling.counting import FORGOTTEN, Sum
-from meshq.core.scaling.memory import Arrivals
-from meshq.core.scaling.values import EVERY, Sample
-from meshq.ports import QueueStats
-from meshq.scaling.sampling import Observation, Sampling
+from meshq.core.scaling.counters import FORGOTTEN, Sum
+from meshq.core.scaling.history import Arrivals
+from meshq.core.scaling.model import EVERY, Sample
+from meshq.interfaces import QueueStats
+from meshq.scaling.sample_builder import Observation, Sampling
 from meshq.scaling.workloads import topics
 
 TOPIC, OTHER = "orders.v2", "shop.v1"

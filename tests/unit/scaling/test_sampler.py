@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from meshq.core.scaling.values import EVERY, ScalingPolicy
-from meshq.ports import Announced
+from meshq.core.scaling.model import EVERY, ScalingPolicy
+from meshq.interfaces import Announced
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import Harness, Pod
 

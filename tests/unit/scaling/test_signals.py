@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
-from meshq.core.scaling.values import EVERY, Sample, ScalingPolicy
+from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
+from meshq.core.scaling.model import EVERY, Sample, ScalingPolicy
+from meshq.scaling.decision_table import SignalTable
 from meshq.scaling.sampler import COMES_WITHIN, Sleeping
-from meshq.scaling.table import SignalTable
 from meshq.scaling.workloads import Wholes, topics, wholes
 from tests.support.scaling_group import NOTHING
 

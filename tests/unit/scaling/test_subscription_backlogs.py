@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from meshq.core.scaling.values import Sample
+from meshq.core.scaling.model import Sample
 from meshq.scaling.sampler import Sampler
 from tests.contract.delivery.helpers import pause, publish_numbers, resume, subscription
 from tests.support.harness import Harness, Pod

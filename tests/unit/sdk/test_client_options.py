@@ -8,7 +8,7 @@ import pytest
 from opentelemetry import trace
 
 from meshq import AppError, MeshError, Reply, Retry
-from meshq.sdk.outgoing import SidecarRequests
+from meshq.sdk.requests import SidecarRequests
 from tests.support.harness import Harness
 
 # --- headers ----------------------------------------------------------------------------------------------------------

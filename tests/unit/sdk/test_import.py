@@ -16,7 +16,7 @@ HEAVY = (
     *("pydantic", "pydantic_core", "anyio", "typer", "rich"),
     *("fastapi", "starlette", "flask", "django", "uvicorn", "aiohttp", "requests"),
     *("meshq.adapters", "meshq.settings", "meshq_sidecar", "meshq.cli", "meshq.testing"),
-    *("hashlib", "hmac", "secrets", "meshq.core.policy"),
+    *("hashlib", "hmac", "secrets", "meshq.core.registry.route_policy"),
 )
 RATIO = 4.0
 """The SDK's import beside that of asyncio and json, which every app of it has: about twice as long when this was written."""

@@ -11,7 +11,7 @@ from tests.support.harness import Harness
 async def test_polling_rate_is_limited_and_finished_calls_are_collected_without_delay(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.sdk.transport.ways.MAX_POLLING", 2)
+    monkeypatch.setattr("meshq.sdk.transport.manager.MAX_POLLING", 2)
     orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
     mesh = checkout.sdk()
     look, polls = mesh.look, []

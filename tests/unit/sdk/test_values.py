@@ -15,12 +15,12 @@ from meshq.core.errors import TABLE, Code
 from meshq.core.errors import Problem as MeshProblem
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.sdk.context import Context
-from meshq.sdk.current import within
+from meshq.sdk.errors import error_of
 from meshq.sdk.events import Batch, batches, fates
-from meshq.sdk.outgoing import checked, compose, duration, field, segment
-from meshq.sdk.problem import error_of
-from meshq.sdk.retrying import retrying
-from meshq.sdk.transport import ways
+from meshq.sdk.propagation import within
+from meshq.sdk.requests import checked, compose, duration, field, segment
+from meshq.sdk.retry import retrying
+from meshq.sdk.transport import manager as ways
 
 # --- problems -----------------------------------------------------------------------------------------------------------------
 

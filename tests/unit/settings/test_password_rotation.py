@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from meshq.settings.rules import renewed
+from meshq.settings.loader import renewed
 
 
 def test_it_is_the_one_in_the_file_now(tmp_path: Path) -> None:

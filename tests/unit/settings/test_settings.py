@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 from meshq import settings
+from meshq.core.interop.amqp_mapping import KeyTemplate
 from meshq.core.names import EventAddress, check_instance, parse_version
-from meshq.core.plain import KeyTemplate
-from meshq.core.policy import RetryPolicy
+from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import parse_address
-from meshq.core.sinks import Sink, Worker
-from meshq.core.subscriptions import Mode, Pattern, Subscription
+from meshq.core.subscriptions.model import Mode, Pattern, Subscription
+from meshq.core.traffic.sinks import Sink, Worker
 from meshq.settings import BadSettings, SettingFault, Settings, load, with_instance
 
 REQUIRED = {

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshq.adapters.http.client import Client
-from meshq.core.reports import Report
+from meshq.core.registry.load_reports import Report
 from tests.support.harness import Harness, Pod
 
 HEARTBEAT_SECONDS = 5

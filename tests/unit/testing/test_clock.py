@@ -16,7 +16,7 @@ import pytest
 
 from meshq import Mesh, Service, SyncContext
 from meshq.testing import StandsStill, TestMesh, run
-from meshq.testing.loop_time import UPKEEP
+from meshq.testing.virtual_time import UPKEEP
 
 
 def waiting_service() -> Service:

@@ -11,8 +11,8 @@ from pika.spec import Basic, BasicProperties
 
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.frames import encode
-from meshq.core.message import CONTENT_TYPE
-from meshq.ports import Publication
+from meshq.core.protocol.message import CONTENT_TYPE
+from meshq.interfaces import Publication
 
 channels = st.integers(1, 2**16 - 1)
 tags = st.integers(0, 2**64 - 1)

@@ -14,9 +14,9 @@ from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.delivery import Holder, QueuedMessage, QueueOrLog, Rate
 from meshq.adapters.embedded.log import EmbeddedLog, MemoryRecords
 from meshq.adapters.embedded.queue import EmbeddedQueue
-from meshq.core import topology
-from meshq.core.topology import DELAY, Queue
-from meshq.ports import Delivery, Publication, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import DELAY, Queue
+from meshq.interfaces import Delivery, Publication, Published
 from tests.support.fakes.doubles import turn
 from tests.support.topic_keys import matches
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.idempotency import Keeping, Key
-from meshq.ports import Once, OnceState, RequestRecord
+from meshq.core.delivery.idempotency import Keeping, Key
+from meshq.interfaces import Once, OnceState, RequestRecord
 
 KEEPING = Keeping(room=10, result=4.0, tombstone=6.0, tombstones=2, started=5.0, settled=2.0, cancelled=8.0)
 LEASE, WINDOW, ACCEPTED, LEAD = 3.0, 7.0, 9.0, 2.0

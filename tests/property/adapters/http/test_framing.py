@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from meshq.adapters.http.reading import RequestReader
 from meshq.adapters.http.request import Limits, MalformedRequest
+from meshq.adapters.http.request_reader import RequestReader
 from meshq.adapters.http.response import ResponseReader
 from meshq.core.http import Failed, Failure
 

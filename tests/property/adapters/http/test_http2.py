@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from meshq.adapters.http.connection import HTTP2, Guest
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.core.http import HttpResponse
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.http2_client import SETTINGS, frame
 from tests.support.http_tools import MemoryOwner, MemoryTransport, echo
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshq.adapters.http.connection import Connection
 from meshq.core.http import HttpRequest
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.data.corpus.malformed_http import CASES
 from tests.support.http_tools import MemoryTransport, echo, in_memory
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.http import are_names, controls, header, is_path
-from meshq.core.plain import Lacking, PathTemplate, as_answer, fields, properties
+from meshq.core.interop.amqp_mapping import Lacking, PathTemplate, as_answer, fields, properties
 
 values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(max_size=20) | st.binary(max_size=20) | st.datetimes(),

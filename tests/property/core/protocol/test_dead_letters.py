@@ -7,12 +7,12 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.control.dead.replay import Resend, Stays, resend
-from meshq.control.dead.views import LetterFilter, full, row
-from meshq.core import topology
-from meshq.core.dead import UNSENDABLE, Letter, read
+from meshq.control.dead_letters.replay import Resend, Stays, resend
+from meshq.control.dead_letters.views import LetterFilter, full, row
 from meshq.core.http import Headers
-from meshq.core.message import (
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import UNSENDABLE, Letter, read
+from meshq.core.protocol.message import (
     CONTENT_TYPE,
     DeadLetter,
     Message,

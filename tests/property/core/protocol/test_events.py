@@ -9,14 +9,14 @@ from urllib.parse import unquote
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.cloudevents import Defaults, from_binary, from_structured, read_batch
 from meshq.core.errors import Refused
-from meshq.core.maps import BadMap
-from meshq.core.message import Request, decode, encode_request
 from meshq.core.names import BadName, EventAddress, parse_event
-from meshq.core.subscription_parsing import parse, parse_list, parse_pattern
-from meshq.core.subscriptions import Mode, Pattern, Subscription
-from meshq.core.topology import event_key
+from meshq.core.protocol.cloudevents import Defaults, from_binary, from_structured, read_batch
+from meshq.core.protocol.message import Request, decode, encode_request
+from meshq.core.protocol.topology import event_key
+from meshq.core.subscriptions.model import Mode, Pattern, Subscription
+from meshq.core.subscriptions.parser import parse, parse_list, parse_pattern
+from meshq.core.validation import BadMap
 from tests.support.topic_keys import matches
 
 DEFAULTS = Defaults(b"/a", b"b", b"2026-11-22T10:00:00Z")

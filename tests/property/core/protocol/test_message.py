@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.errors import Code
-from meshq.core.message import (
+from meshq.core.protocol.message import (
     DeadLetter,
     DecodeError,
     Fault,

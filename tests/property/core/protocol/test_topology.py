@@ -3,9 +3,9 @@
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from meshq.core import topology
-from meshq.core.subscriptions import Mode
-from meshq.core.topology import MAX_DELAY_SECONDS, PARTITIONS, RETURN, Topology
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import MAX_DELAY_SECONDS, PARTITIONS, RETURN, Topology
+from meshq.core.subscriptions.model import Mode
 from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import matches
 

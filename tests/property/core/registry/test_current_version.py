@@ -5,9 +5,9 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.current import current_major, record_due, record_of_call, shares
-from meshq.core.instances import Current, Instance, ServiceRecord, State
 from meshq.core.names import parse_version
+from meshq.core.registry.current_version import current_major, record_due, record_of_call, shares
+from meshq.core.registry.instances import Current, Instance, ServiceRecord, State
 
 MAJORS = st.integers(1, 4)
 STATES = st.sampled_from(State)

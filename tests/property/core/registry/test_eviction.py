@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.instances import (
+from meshq.core.registry.instances import (
     GUARD_AFTER_RETURN_MS,
     GUARD_COUNT,
     GUARD_MOST_MS,

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from meshq.core.names import RESERVED
-from meshq.core.policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
-from meshq.core.policy_codec import KEYS, decode_policy, policy_as_json
-from meshq.core.routing import DRAWS, Shares
+from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
+from meshq.core.registry.route_policy_codec import KEYS, decode_policy, policy_as_json
+from meshq.core.traffic.routing import DRAWS, Shares
 from meshq.formats.route_policy import RoutePolicy
 from tests.support.policies import parse_policy
 

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.scaling.arrivals import counted, oldest_age
-from meshq.core.scaling.decide import advance
-from meshq.core.scaling.memory import REMEMBERED, START, Arrivals, ScalingHistory
-from meshq.core.scaling.terms import GroupLoad, Needs, drain, flow
-from meshq.core.scaling.values import EVERY, Decision, Sample, ScalingPolicy
+from meshq.core.scaling.history import REMEMBERED, START, Arrivals, ScalingHistory
+from meshq.core.scaling.model import EVERY, Decision, Sample, ScalingPolicy
+from meshq.core.scaling.queueing_model import GroupLoad, Needs, drain, flow
+from meshq.core.scaling.recommender import advance
 from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NO_REPORTS, NOTHING, desired
 
 # --- the terms ------------------------------------------------------------------------------------------------------------------

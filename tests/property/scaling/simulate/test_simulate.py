@@ -3,8 +3,8 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.scaling.trouble import BadDay, Failing, TroubledCluster
-from meshq.scaling.simulate.runs import Change, reversals
+from benchmarks.scaling.disruptions import BadDay, Failing, TroubledCluster
+from meshq.scaling.simulate.simulation import Change, reversals
 from meshq.scaling.simulate.traces import BadTrace, Span, Trace, parse
 
 LASTS = 120

@@ -11,7 +11,7 @@ from meshq.adapters.amqp import consumer as amqp_consumer
 from meshq.adapters.amqp.channel import Channel
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import ChannelConsumer
-from meshq.ports import Delivery
+from meshq.interfaces import Delivery
 from tests.support.fakes.amqp_server import Broker
 
 

@@ -11,9 +11,9 @@ from meshq.adapters.amqp import management
 from meshq.adapters.amqp.administration import Administration
 from meshq.adapters.amqp.management import Endpoint, RabbitStats
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.core.definitions import Difference
-from meshq.core.scaling.counting import Counters, Increase
-from meshq.ports import QueueStats
+from meshq.core.acl.definitions import Difference
+from meshq.core.scaling.counters import Counters, Increase
+from meshq.interfaces import QueueStats
 from tests.support.fakes.http_node import Asked, Told, telling
 from tests.support.servers.rabbitmq import Cluster
 

@@ -9,7 +9,7 @@ import pytest
 from meshq.adapters.amqp import management
 from meshq.adapters.amqp.prometheus import LEADERLESS, RabbitPrometheus
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.ports import Clock, QueueStats
+from meshq.interfaces import Clock, QueueStats
 from tests.support.fakes.http_node import Asked, Told, telling
 
 WORK, CALL = "meshq.orders.v1.work", "meshq.orders.v1.call"

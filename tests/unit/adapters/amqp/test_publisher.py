@@ -23,8 +23,8 @@ from meshq.adapters.amqp.publisher import (
     Outside,
     Publisher,
 )
-from meshq.core.topology import CALLS, DEAD, REPLIES
-from meshq.ports import Publication, Published
+from meshq.core.protocol.topology import CALLS, DEAD, REPLIES
+from meshq.interfaces import Publication, Published
 from tests.support.fakes.amqp_server import Broker
 
 SECONDS = 60

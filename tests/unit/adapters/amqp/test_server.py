@@ -3,7 +3,7 @@
 import pytest
 
 from meshq.adapters.amqp.broker import priorities_of
-from meshq.ports import Priorities
+from meshq.interfaces import Priorities
 
 
 @pytest.mark.parametrize(

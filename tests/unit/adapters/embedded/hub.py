@@ -8,8 +8,8 @@ import uvloop
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core.topology import Topology
-from meshq.ports import Delivery, Publication, Published
+from meshq.core.protocol.topology import Topology
+from meshq.interfaces import Delivery, Publication, Published
 from tests.contract.broker.backends import Recorder, published
 from tests.support.fakes.doubles import settle
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.core import topology
-from meshq.core.topology import Binding, Topology
-from meshq.ports import Delivery, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Binding, Topology
+from meshq.interfaces import Delivery, Published
 from tests.contract.broker.backends import Recorder, message, published, queue
 
 NAME = "meshq.orders.v1.work"

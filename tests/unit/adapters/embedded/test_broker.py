@@ -11,11 +11,11 @@ import uvloop
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.embedded.delivery import OVERHEAD
-from meshq.adapters.embedded.turns import TURN
+from meshq.adapters.embedded.scheduler import TURN
 from meshq.adapters.lock import Unusable
-from meshq.core import topology
-from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology
-from meshq.ports import Delivery, Publication, Published, QueueStats
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.interfaces import Delivery, Publication, Published, QueueStats
 from tests.contract.broker.backends import Recorder, Replies, message, published, queue
 
 NAME = "meshq.orders.v1.work"

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.topology import CALLS, Binding, Queue, Topology
-from meshq.ports import BrokerAway, Delivery, Priorities, Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import CALLS, Binding, Queue, Topology
+from meshq.interfaces import BrokerAway, Delivery, Priorities, Publication
 from tests.contract.broker.backends import Recorder, message, queue
 from tests.support.subscriptions import subscription_topology
 from tests.unit.adapters.embedded.hub import Life, bodies, live

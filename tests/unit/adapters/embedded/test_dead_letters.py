@@ -11,10 +11,10 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.delivery import Death, died, pack_deaths, table, unpack_deaths
-from meshq.adapters.embedded.file import MessageStore
-from meshq.core import topology
-from meshq.core.topology import CALLS, DELAY, Binding, ExchangeSpec, Queue, Topology
-from meshq.ports import Delivery, Publication
+from meshq.adapters.embedded.storage import MessageStore
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import CALLS, DELAY, Binding, ExchangeSpec, Queue, Topology
+from meshq.interfaces import Delivery, Publication
 from tests.contract.broker.backends import Recorder
 from tests.support.full_disk import files_no_larger_than
 from tests.support.subscriptions import subscription_topology

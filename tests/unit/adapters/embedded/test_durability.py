@@ -17,9 +17,9 @@ from meshq.adapters import sqlite
 from meshq.adapters.clock import ManualClock, SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.adapters.lock import Unusable
-from meshq.core import topology
-from meshq.core.topology import Queue, Topology
-from meshq.ports import BrokerState, Clock, Delivery, Published
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Queue, Topology
+from meshq.interfaces import BrokerState, Clock, Delivery, Published
 from tests.contract.broker.backends import Recorder, eventually, message, published, queue
 from tests.support import ROOT
 from tests.support.full_disk import files_no_larger_than

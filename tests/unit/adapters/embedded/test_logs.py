@@ -8,10 +8,10 @@ import pytest
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.broker import MEMORY_LOG_BYTES
 from meshq.adapters.embedded.log import READ_AT_ONCE
-from meshq.core import topology
-from meshq.core.subscriptions import read_offset
-from meshq.core.topology import EVENTS, Binding, Queue, Topology
-from meshq.ports import Delivery, Publication, Published, QueueStats
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import EVENTS, Binding, Queue, Topology
+from meshq.core.subscriptions.model import read_offset
+from meshq.interfaces import Delivery, Publication, Published, QueueStats
 from tests.contract.broker.backends import Recorder, published
 from tests.support.full_disk import files_no_larger_than
 from tests.unit.adapters.embedded.hub import Life, bodies, live

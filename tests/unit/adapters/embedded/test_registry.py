@@ -9,7 +9,7 @@ import pytest
 import uvloop
 
 from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.core.instances import (
+from meshq.core.registry.instances import (
     FORGET_AFTER_MS,
     GUARD_MOST_MS,
     PAUSE_KEPT_MS,
@@ -21,7 +21,7 @@ from meshq.core.instances import (
     State,
     allowance,
 )
-from meshq.core.policy import Policy, WhenAbsent
+from meshq.core.registry.route_policy import Policy, WhenAbsent
 from tests.contract.registry.backends import instance
 from tests.support import virtual_time
 from tests.support.registries import EmbeddedRegistryHub

@@ -13,8 +13,8 @@ import uvloop
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.lock import Unusable
-from meshq.core.idempotency import DAY, Keeping, Key
-from meshq.ports import Once, OnceState, RequestRecord, Store, StoreAway
+from meshq.core.delivery.idempotency import DAY, Keeping, Key
+from meshq.interfaces import Once, OnceState, RequestRecord, Store, StoreAway
 
 NEW = Once(OnceState.NEW)
 HOUR = 3600.0

@@ -20,8 +20,8 @@ from meshq.adapters.http.http2_session import FLOOD_BUDGET, FRAMES_PER_TURN, MAX
 from meshq.adapters.http.request import parse_fields
 from meshq.adapters.http.server import Limits
 from meshq.core.http import Headers, HttpRequest, HttpResponse
-from meshq.core.sizes import Held
-from meshq.ports import Exchange
+from meshq.core.traffic.limits import Held
+from meshq.interfaces import Exchange
 from tests.support.fakes.doubles import turn
 from tests.support.http2_client import (
     CONTINUATION,

@@ -6,7 +6,7 @@ import h11
 import pytest
 
 from meshq.adapters.http.server import Limits
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.data.corpus.malformed_http import CASES, Case
 from tests.support.http_tools import LOOPS, connected, echo, serving
 

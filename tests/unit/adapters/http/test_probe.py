@@ -9,7 +9,7 @@ import pytest
 from meshq.adapters.http.probe import ProbeResult, probe
 from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpResponse, header
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.http_tools import LOOPS, Handler, serving, within
 
 

@@ -17,7 +17,7 @@ import trustme
 from meshq.adapters.http.connection import LARGE, LINGER_SECONDS, LINGER_SILENCE, PIECE, READ_AHEAD, Connection
 from meshq.adapters.http.server import Crowd, Guest, Limits, Server
 from meshq.core.http import HttpResponse
-from meshq.ports import Exchange
+from meshq.interfaces import Exchange
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import (
     LOOPS,

@@ -8,9 +8,9 @@ import pytest
 
 from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.interfaces import Exchange, Successor
 from meshq.link import frames
 from meshq.link.connection import Link
-from meshq.ports import Exchange, Successor
 from tests.support.fakes.doubles import turn, until
 from tests.support.http_tools import LOOPS, PATIENCE, Peer, connected, serving, within
 from tests.support.link_peers import Served, ok

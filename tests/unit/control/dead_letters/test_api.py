@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from meshq.core import dead, topology
-from meshq.core.dead import MAX_REPLAYS
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import MAX_REPLAYS
 from tests.support.control import (
     BILLING,
     ORDERS,

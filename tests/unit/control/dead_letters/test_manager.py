@@ -9,17 +9,18 @@ import pytest
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.control.dead import letters as control
-from meshq.control.dead import replay as dead_replay
-from meshq.control.dead.letters import DeadLetters
-from meshq.control.dead.views import LetterFilter
+from meshq.control.dead_letters import manager as control
+from meshq.control.dead_letters import replay as dead_replay
+from meshq.control.dead_letters.manager import DeadLetters
+from meshq.control.dead_letters.views import LetterFilter
 from meshq.control.errors import Unreachable
-from meshq.core import dead, topology
 from meshq.core.errors import Code, Problem
-from meshq.core.instances import EMPTY, Snapshot
-from meshq.core.message import DeadLetter, Request, encode_dead_letter, encode_request
-from meshq.messaging.handover import Fate, Told
-from meshq.ports import BrokerAway, Peeked, Publication, QueueStats
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, Request, encode_dead_letter, encode_request
+from meshq.core.registry.instances import EMPTY, Snapshot
+from meshq.interfaces import BrokerAway, Peeked, Publication, QueueStats
+from meshq.messaging.durable_publisher import Fate, Told
 from tests.support.fakes.doubles import until
 
 ORDERS = "orders.v2"

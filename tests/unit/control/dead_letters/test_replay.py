@@ -2,14 +2,22 @@
 
 import pytest
 
-from meshq.control.dead.replay import Resend, Stays, resend
-from meshq.control.dead.views import full
-from meshq.core import topology
-from meshq.core.dead import LOOP, MAX_REPLAYS, UNDECODABLE, Letter
+from meshq.control.dead_letters.replay import Resend, Stays, resend
+from meshq.control.dead_letters.views import full
 from meshq.core.errors import Code
-from meshq.core.message import Fault, Request, Response, decode, encode_dead_letter, encode_request, encode_response
-from meshq.core.routing import Route
-from meshq.core.sizes import less
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import LOOP, MAX_REPLAYS, UNDECODABLE, Letter
+from meshq.core.protocol.message import (
+    Fault,
+    Request,
+    Response,
+    decode,
+    encode_dead_letter,
+    encode_request,
+    encode_response,
+)
+from meshq.core.traffic.limits import less
+from meshq.core.traffic.routing import Route
 from tests.support.dead_letters import DIED_MS, REQUEST, WORK, found, record
 
 NOW = DIED_MS + 60_000

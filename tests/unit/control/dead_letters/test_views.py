@@ -5,11 +5,20 @@ from datetime import UTC, datetime
 
 import pytest
 
-from meshq.control.dead.views import MOST_SHOWN, LetterFilter, full, of_topic, parse_since, row, short_id, too_short
-from meshq.core import topology
-from meshq.core.dead import Letter
-from meshq.core.message import Request, Response, encode_dead_letter
-from meshq.core.results import make_id
+from meshq.control.dead_letters.views import (
+    MOST_SHOWN,
+    LetterFilter,
+    full,
+    of_topic,
+    parse_since,
+    row,
+    short_id,
+    too_short,
+)
+from meshq.core.delivery.results import make_id
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import Letter
+from meshq.core.protocol.message import Request, Response, encode_dead_letter
 from tests.support.dead_letters import DEAD, DIED_MS, REQUEST, WORK, found, record
 
 LETTER = found(encode_dead_letter(record()))

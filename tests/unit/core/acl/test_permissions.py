@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.definitions import permissions
+from meshq.core.acl.definitions import permissions
+from meshq.core.acl.permissions import mesh_rules, rights, service_rules
 from meshq.core.names import BadName
-from meshq.core.rights import mesh_rules, rights, service_rules
-from meshq.core.subscriptions import Existing, Mode
-from meshq.core.topology import Topology
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Topology
+from meshq.core.subscriptions.model import Existing, Mode
 from tests.support.subscriptions import subscription_topology
 
 ALL_OF_IT = (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.delivery import FIRST_SECONDS, MOST_SECONDS, THRESHOLD, Breaker, Circuit, unwell
+from meshq.core.delivery.decisions import FIRST_SECONDS, MOST_SECONDS, THRESHOLD, Breaker, Circuit, unwell
 from meshq.core.http import Failed, Failure, HttpResponse
 
 

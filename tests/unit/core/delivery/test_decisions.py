@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core import dead
-from meshq.core.delivery import (
+from meshq.core.delivery.decisions import (
     MAX_RETRY_AFTER,
     Again,
     Bury,
@@ -29,12 +28,13 @@ from meshq.core.delivery import (
 )
 from meshq.core.errors import Code, Problem
 from meshq.core.http import SAFE_METHODS, Failed, Failure, HttpResponse
-from meshq.core.message import MAX_EXCERPT, Request
 from meshq.core.names import parse_version
-from meshq.core.policy import RetryPolicy
-from meshq.core.routing import MAX_MISSES
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol.message import MAX_EXCERPT, Request
+from meshq.core.protocol.topology import MAX_DELAY_SECONDS
+from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import parse_selector
-from meshq.core.topology import MAX_DELAY_SECONDS
+from meshq.core.traffic.routing import MAX_MISSES
 
 GET = Request("m1", "GET", b"/", [], None, "checkout")
 POST = GET._replace(method="POST", body=b"x")

@@ -6,9 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshq.core.errors import Code
-from meshq.core.http import HttpResponse
-from meshq.core.idempotency import (
+from meshq.core.delivery.idempotency import (
     counts,
     credentials,
     decode_answer,
@@ -18,7 +16,9 @@ from meshq.core.idempotency import (
     key_of,
     principal,
 )
-from meshq.core.message import DecodeError, Fault, Request, Response, encode
+from meshq.core.errors import Code
+from meshq.core.http import HttpResponse
+from meshq.core.protocol.message import DecodeError, Fault, Request, Response, encode
 
 PAY = Request("m1", "POST", b"/pay", [(b"idempotency-key", b"k")], b"5 EUR", "shop")
 EVENT = PAY._replace(target=b"/", event="payments.settled.v1")

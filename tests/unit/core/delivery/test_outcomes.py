@@ -4,12 +4,13 @@ import json
 
 import pytest
 
-from meshq.core import dead, results
-from meshq.core.call import as_response
-from meshq.core.delivery import Bury
+from meshq.core.delivery import results
+from meshq.core.delivery.decisions import Bury
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, header
-from meshq.core.message import Fault, Request, Response, decode, encode
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol.call import as_response
+from meshq.core.protocol.message import Fault, Request, Response, decode, encode
 
 REQUEST = Request("id-1", "POST", b"/", [], b"x", "checkout", attempt=3, accepted_ms=1, callback=b"/done")
 WHO = "orders/1.0.0/i"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshq.core.delivery import KEPT_OUT_FIRST, KEPT_OUT_MOST, MOST_KNOWN, REMEMBERED, Crashers
-from meshq.core.message import Request
+from meshq.core.delivery.decisions import KEPT_OUT_FIRST, KEPT_OUT_MOST, MOST_KNOWN, REMEMBERED, Crashers
+from meshq.core.protocol.message import Request
 
 CRASH = Request("m1", "GET", b"/crash", [], None, "checkout")
 OTHER = CRASH._replace(target=b"/")

@@ -8,16 +8,16 @@ import pytest
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.control.pictures import CurrentPicture
+from meshq.control.registry_cache import CurrentPicture
 from meshq.control.tap import Taps
-from meshq.core.delivery import PutBack
+from meshq.core.delivery.decisions import PutBack
+from meshq.core.diagnostics.journal import Journal
+from meshq.core.diagnostics.redaction import HIDDEN, LARGEST, shown_body, shown_fields, shown_text
+from meshq.core.diagnostics.tap import MOST, Tap, is_permitted, permit, read_wanted, shown
 from meshq.core.http import HttpRequest, HttpResponse, as_json
-from meshq.core.instances import ADMIN, Instance, State
-from meshq.core.journal import Journal
-from meshq.core.message import Request
 from meshq.core.names import Version
-from meshq.core.redaction import HIDDEN, LARGEST, shown_body, shown_fields, shown_text
-from meshq.core.tap import MOST, Tap, is_permitted, permit, read_wanted, shown
+from meshq.core.protocol.message import Request
+from meshq.core.registry.instances import ADMIN, Instance, State
 
 JSON = [(b"Content-Type", b"application/json")]
 CALL = Request("a", "POST", b"/pay?token=1&b=2", JSON, b'{"password": "x", "n": 1}', "shop")

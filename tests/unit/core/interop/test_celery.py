@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from meshq.core import celery
 from meshq.core.errors import Refused
 from meshq.core.http import Headers, HttpResponse, header
-from meshq.core.message import Request
-from meshq.core.plain import Lacking, fields
+from meshq.core.interop import celery
+from meshq.core.interop.amqp_mapping import Lacking, fields
+from meshq.core.protocol.message import Request
 
 IDENT = "42b870ea-acb6-4b17-8b63-08dddb86f9f2"
 HEADERS: dict[str, Any] = {

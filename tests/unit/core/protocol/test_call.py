@@ -2,9 +2,9 @@
 
 import pytest
 
-from meshq.core.call import DEFAULT_TIMEOUT_MS, MAX_CALLBACK, Call, Durable, read_call, split_path
 from meshq.core.errors import Code, Refused
 from meshq.core.http import HttpRequest
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, MAX_CALLBACK, Call, Durable, read_call, split_path
 from meshq.core.selectors import parse_address
 
 ORDERS = parse_address("orders")

@@ -5,7 +5,9 @@ from typing import Any
 
 import pytest
 
-from meshq.core.cloudevents import (
+from meshq.core.errors import Code, Refused
+from meshq.core.http import Headers
+from meshq.core.protocol.cloudevents import (
     MAX_BATCH,
     ContentMode,
     Defaults,
@@ -16,8 +18,6 @@ from meshq.core.cloudevents import (
     read_batch,
     read_json,
 )
-from meshq.core.errors import Code, Refused
-from meshq.core.http import Headers
 
 DEFAULTS = Defaults(b"/payments", b"payments.settled", b"2026-11-22T10:00:00.000Z")
 FILLED = [

@@ -4,16 +4,17 @@ from typing import Any
 
 import pytest
 
-from meshq.core import dead, topology
-from meshq.core.dead import Letter
-from meshq.core.message import (
+from meshq.core.protocol import dead_letters as dead
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import Letter
+from meshq.core.protocol.message import (
     CONTENT_TYPE,
     Response,
     encode_dead_letter,
     encode_request,
     encode_response,
 )
-from meshq.core.topology import delay_destination, delayed_event_topic, partition, results_service
+from meshq.core.protocol.topology import delay_destination, delayed_event_topic, partition, results_service
 from tests.support.dead_letters import DEAD, DIED, DIED_MS, REQUEST, WORK, found, record
 
 

@@ -1,7 +1,7 @@
 """What is left of a client's declarations when one of them is withdrawn."""
 
-from meshq.core import topology
-from meshq.core.topology import Desired, Topology, without
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import Desired, Topology, without
 from tests.support.subscriptions import subscription_topology
 
 DEAD = topology.dead("orders.v1")

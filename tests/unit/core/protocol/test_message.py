@@ -8,9 +8,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from meshq.core import message
 from meshq.core.errors import Code, Problem
-from meshq.core.message import (
+from meshq.core.protocol import message
+from meshq.core.protocol.message import (
     MAX_HEADER,
     MAX_RECORDS,
     DecodeError,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.call import MAX_WAIT, Prefer, parse_prefer
+from meshq.core.protocol.call import MAX_WAIT, Prefer, parse_prefer
 
 ASYNC = Prefer(True)
 

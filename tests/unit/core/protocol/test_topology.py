@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.subscriptions import Mode
-from meshq.core.topology import DELAY, DELAY_LEVELS, EVENTS, LOST, MAX_DELAY_SECONDS, RETURN, Queue, Topology
+from meshq.core.protocol import topology
+from meshq.core.protocol.topology import DELAY, DELAY_LEVELS, EVENTS, LOST, MAX_DELAY_SECONDS, RETURN, Queue, Topology
+from meshq.core.subscriptions.model import Mode
 from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import matches
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from meshq.core.current import current_major, highest, record_due, record_of_call, shares
-from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
-from meshq.core.routing import Route, route
+from meshq.core.registry.current_version import current_major, highest, record_due, record_of_call, shares
+from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
 from meshq.core.selectors import parse_address
+from meshq.core.traffic.routing import Route, route
 
 V1 = Current(7, 1, "a")
 ASLEEP = V1._replace(asleep=True)

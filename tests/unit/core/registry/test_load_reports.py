@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from meshq import Context, Service
 from meshq.core.http import Failed, Failure, HttpResponse
-from meshq.core.instances import RENEW_EVERY
-from meshq.core.reports import (
+from meshq.core.registry.instances import RENEW_EVERY
+from meshq.core.registry.load_reports import (
     MAX_TEXT,
     MAX_TOPICS,
     Calls,
@@ -22,8 +22,8 @@ from meshq.core.reports import (
     decode_report,
     encode_report,
 )
-from meshq.ports import Announced
-from meshq_sidecar.inbound.local_app import WorkCounts
+from meshq.interfaces import Announced
+from meshq_sidecar.inbound.app_client import WorkCounts
 from tests.support.harness import Harness, Pod
 
 # --- as bytes ---------------------------------------------------------------------------------------------------------------

@@ -4,7 +4,8 @@ from itertools import product
 
 import pytest
 
-from meshq.core.instances import (
+from meshq.core.names import parse_version
+from meshq.core.registry.instances import (
     Circumstances,
     Commands,
     Instance,
@@ -15,7 +16,6 @@ from meshq.core.instances import (
     standing,
     visible_state,
 )
-from meshq.core.names import parse_version
 
 ALL = [Circumstances(*values) for values in product((False, True), repeat=len(Circumstances._fields))]
 

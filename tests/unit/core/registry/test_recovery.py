@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from meshq.core.continued import RETURN_WITHIN, Continued, Lost
-from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
-from meshq.core.policy import Policy
+from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
+from meshq.core.registry.recovery import RETURN_WITHIN, Continued, Lost
+from meshq.core.registry.route_policy import Policy
 
 VERSION = Version(1, 0, 0)
 OLD, NEW = Policy("orders", allow=frozenset({"checkout", "leaky"})), Policy("orders", allow=frozenset({"checkout"}))

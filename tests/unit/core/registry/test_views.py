@@ -1,8 +1,8 @@
 """The picture of the mesh as JSON: its keys are a promise to whoever reads it."""
 
-from meshq.core import views
-from meshq.core.instances import Instance, Load, ServiceRecord, Snapshot, State
 from meshq.core.names import parse_version
+from meshq.core.registry import views
+from meshq.core.registry.instances import Instance, Load, ServiceRecord, Snapshot, State
 
 
 def instance(ident: str, version: str, state: State = State.READY, **more: object) -> Instance:

@@ -1,8 +1,8 @@
-"""What a reader sees of an instance (meshq.core.instances.visible_state)."""
+"""What a reader sees of an instance (meshq.core.registry.instances.visible_state)."""
 
 import pytest
 
-from meshq.core.instances import Commands, Pause, State, visible_state
+from meshq.core.registry.instances import Commands, Pause, State, visible_state
 
 NOW = 1_700_000_000_000
 HOLDS = Pause("wait", NOW + 1)

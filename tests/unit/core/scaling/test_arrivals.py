@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from meshq.core.scaling.arrivals import counted, expected_rate, growing_rate, most_within, oldest_age, total_at
-from meshq.core.scaling.memory import REMEMBERED, Arrivals
-from meshq.core.scaling.values import EVERY
+from meshq.core.scaling.history import REMEMBERED, Arrivals
+from meshq.core.scaling.model import EVERY
 from tests.support.scaling_group import BEGIN, NOTHING
 
 LEAD, WAIT = 12.0, 10.0

@@ -1,6 +1,6 @@
 """Counters over time, and what came to a queue: each rule by itself. See tests/property/core/scaling/test_counters.py for queues at work."""
 
-from meshq.core.scaling.counting import FORGET_AFTER, Counters, Increase
+from meshq.core.scaling.counters import FORGET_AFTER, Counters, Increase
 
 
 def whole(amount: float) -> Increase:

@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from meshq.core.scaling.terms import GroupLoad, Needs
-from meshq.core.scaling.values import ScalingPolicy
-from meshq.core.scaling.words import decided, stale, unknown, woken
+from meshq.core.scaling.explain import decided, stale, unknown, woken
+from meshq.core.scaling.model import ScalingPolicy
+from meshq.core.scaling.queueing_model import GroupLoad, Needs
 from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NOTHING, replaced
 
 WORK = GroupLoad(

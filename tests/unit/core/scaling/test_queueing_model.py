@@ -6,8 +6,17 @@ from itertools import count
 
 import pytest
 
-from meshq.core.scaling.memory import Arrivals
-from meshq.core.scaling.terms import BURST_MARGIN, MOST_ERLANG, MOST_USED, GroupLoad, Needs, burst_memory, drain, flow
+from meshq.core.scaling.history import Arrivals
+from meshq.core.scaling.queueing_model import (
+    BURST_MARGIN,
+    MOST_ERLANG,
+    MOST_USED,
+    GroupLoad,
+    Needs,
+    burst_memory,
+    drain,
+    flow,
+)
 
 WORK = GroupLoad(
     rate=10.0, service=0.1, variation=1.0, slots=1.0, waiting=0.0, at_work=0.0, age=0.0, ready=1.0, pending=0.0, lead=12.0,

@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core.scaling.decide import (
+from meshq.core.scaling.history import REMEMBERED, START
+from meshq.core.scaling.model import DEFAULT_LEAD, EVERY, STALE_AFTER, Decision, ScalingPolicy
+from meshq.core.scaling.queueing_model import MOST_USED
+from meshq.core.scaling.recommender import (
     DRAINED,
     FORGIVEN,
     IDLE,
@@ -17,9 +20,6 @@ from meshq.core.scaling.decide import (
     advance,
     woken,
 )
-from meshq.core.scaling.memory import REMEMBERED, START
-from meshq.core.scaling.terms import MOST_USED
-from meshq.core.scaling.values import DEFAULT_LEAD, EVERY, STALE_AFTER, Decision, ScalingPolicy
 from tests.support.scaling_group import BEGIN, NO_COUNTS, NO_REGISTRY, NO_REPORTS, NOTHING, Group, desired
 
 BUSY_RATE = 50

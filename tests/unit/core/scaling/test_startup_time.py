@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.core.scaling.memory import KEPT, LOST, Leads
+from meshq.core.scaling.history import KEPT, LOST, Leads
 
 
 def test_from_the_order_to_the_first_message() -> None:

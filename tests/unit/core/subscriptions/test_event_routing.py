@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.continued import RETURN_WITHIN, Continued
-from meshq.core.event_routing import EventRoutes, EventSplit, queues_to_activate
-from meshq.core.instances import Current, Instance, ServiceRecord, Snapshot, State
 from meshq.core.names import Version
-from meshq.core.policy import Policy, WhenAbsent
-from meshq.core.subscriptions import Declaration, Mode
+from meshq.core.protocol import topology
+from meshq.core.registry.instances import Current, Instance, ServiceRecord, Snapshot, State
+from meshq.core.registry.recovery import RETURN_WITHIN, Continued
+from meshq.core.registry.route_policy import Policy, WhenAbsent
+from meshq.core.subscriptions.model import Declaration, Mode
+from meshq.core.subscriptions.routing import EventRoutes, EventSplit, queues_to_activate
 
 SOURCE = "payments.settled.v1"
 QUEUE = topology.subscription_queue("shop", "settled", SOURCE)

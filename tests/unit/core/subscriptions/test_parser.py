@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 
-from meshq.core.maps import BadMap
-from meshq.core.message import Request
 from meshq.core.names import BadName, EventAddress, parse_event
-from meshq.core.subscription_parsing import (
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.topology import EVENTS, RETURN, Binding, dead, subscription_queue
+from meshq.core.subscriptions.model import Existing, Mode, Pattern, Subscription, admission, declarations
+from meshq.core.subscriptions.parser import (
     name_of,
     parse,
     parse_list,
@@ -16,8 +17,7 @@ from meshq.core.subscription_parsing import (
     parse_short,
     parse_start,
 )
-from meshq.core.subscriptions import Existing, Mode, Pattern, Subscription, admission, declarations
-from meshq.core.topology import EVENTS, RETURN, Binding, dead, subscription_queue
+from meshq.core.validation import BadMap
 
 SETTLED = Subscription("settled", Pattern("payments.settled"), "/on/settled")
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from meshq.core.known_subscriptions import UNWANTED_MS, Known, as_json, read
-from meshq.core.subscription_parsing import parse
+from meshq.core.subscriptions.parser import parse
+from meshq.core.subscriptions.records import UNWANTED_MS, Known, as_json, read
 
 REPLAY = {"event": "payments.settled@2", "path": "/x", "mode": "replay", "from": 5, "filter": {"x": "1"}}
 

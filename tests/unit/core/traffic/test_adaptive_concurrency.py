@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.pace import FIRST, Pace
+from meshq.core.traffic.adaptive_concurrency import FIRST, Pace
 
 MOST, TIMEOUT = 16, 60.0
 Draw = Callable[[Random], float]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
-from meshq.core.congestion import Congestion
+from meshq.core.traffic.load_shedding import Congestion
 
 LIMIT = 10.0
 """Seconds that each call has."""

@@ -3,10 +3,10 @@
 import pytest
 
 from meshq.core.errors import Code, Problem
-from meshq.core.instances import EMPTY, Instance, ServiceRecord, Snapshot, State, lowest_ready
 from meshq.core.names import parse_version
-from meshq.core.routing import Route, route, unroutable
+from meshq.core.registry.instances import EMPTY, Instance, ServiceRecord, Snapshot, State, lowest_ready
 from meshq.core.selectors import parse_address
+from meshq.core.traffic.routing import Route, route, unroutable
 
 
 def instance(version: str, state: State = State.READY, *majors: int) -> Instance:

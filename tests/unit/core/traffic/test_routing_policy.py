@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from meshq.core.call import Call
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers
-from meshq.core.instances import Instance, ServiceRecord, Snapshot, State, panics
 from meshq.core.names import parse_version
-from meshq.core.policy import Policy
-from meshq.core.routing import Route, Routes, route
+from meshq.core.protocol.call import Call
+from meshq.core.registry.instances import Instance, ServiceRecord, Snapshot, State, panics
+from meshq.core.registry.route_policy import Policy
 from meshq.core.selectors import parse_address
+from meshq.core.traffic.routing import Route, Routes, route
 from tests.support.policies import parse_policy
 
 READY, PAUSED, UNHEALTHY, DOWN = State.READY, State.PAUSED, State.UNHEALTHY, State.DOWN
@@ -348,7 +348,7 @@ def test_nothing_is_copied_to_a_version_that_never_was_there() -> None:
 
 
 def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshq.core.routing.MAX_ROUTES", 2)
+    monkeypatch.setattr("meshq.core.traffic.routing.MAX_ROUTES", 2)
     sent = Sent(picture(BOTH))
     for address in ("orders@1", "orders@2", "orders@3", "orders@4"):
         assert sent.topic(call(address)) == f"orders.v{address[-1]}"

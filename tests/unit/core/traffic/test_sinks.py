@@ -4,12 +4,13 @@ from typing import Any
 
 import pytest
 
-from meshq.core.cloudevents import EncodedEvent
 from meshq.core.errors import Refused
-from meshq.core.message import NativeMessage, Request
+from meshq.core.interop.amqp_mapping import KeyTemplate
 from meshq.core.names import EventAddress
-from meshq.core.plain import KeyTemplate
-from meshq.core.sinks import (
+from meshq.core.protocol.cloudevents import EncodedEvent
+from meshq.core.protocol.message import NativeMessage, Request
+from meshq.core.subscriptions.model import Existing
+from meshq.core.traffic.sinks import (
     PlainMessage,
     Sink,
     Worker,
@@ -19,7 +20,6 @@ from meshq.core.sinks import (
     parse_sinks,
     parse_workers,
 )
-from meshq.core.subscriptions import Existing
 from tests.support.amqp_fields import sized, with_headers
 
 PLACED = Sink(EventAddress("orders.placed"), "shop", KeyTemplate("order.{type}"))

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from benchmarks.scaling.disruptions import BadDay, Failing, Outcome, Slow, TroubledCluster, run
+from benchmarks.scaling.observations import SimulatedLook
 from benchmarks.scaling.rules import Ours
-from benchmarks.scaling.seen import SimulatedLook
-from benchmarks.scaling.trouble import BadDay, Failing, Outcome, Slow, TroubledCluster, run
-from meshq.core.scaling.values import Decision, Sample, ScalingPolicy
+from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.scaling.simulate.cluster import SimulatedCluster
-from meshq.scaling.simulate.runs import Change, SimulatedRun, reversals
+from meshq.scaling.simulate.simulation import Change, SimulatedRun, reversals
 from meshq.scaling.simulate.traces import Outage, Span, Trace
 
 

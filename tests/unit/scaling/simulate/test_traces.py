@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.scaling.values import ScalingPolicy
+from meshq.core.scaling.model import ScalingPolicy
 from meshq.scaling.simulate.traces import BadTrace, Outage, Span, Trace, parse, read
 
 GOOD = """\

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from meshq_sidecar.api import listening
-from meshq_sidecar.api.listening import PortTaken
+from meshq_sidecar.api import listeners as listening
+from meshq_sidecar.api.listeners import PortTaken
 from tests.support.harness import Harness
 
 PORTS = {

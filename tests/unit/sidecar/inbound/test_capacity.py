@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from meshq.core import topology
-from meshq.settings.rules import MAX_APP_TIMEOUT
+from meshq.core.protocol import topology
+from meshq.settings.loader import MAX_APP_TIMEOUT
 from meshq_sidecar.inbound.capacity import longest_wait, prefetch_of, worth_it
 from tests.support.harness import Harness, Pod
 

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from meshq.core import topology
+from meshq.core.protocol import topology
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK = "meshq.orders.v1.work"

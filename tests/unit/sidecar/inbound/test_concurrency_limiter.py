@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.adapters.clock import ManualClock
+from meshq_sidecar.inbound.app_client import Gate, LocalApp
 from meshq_sidecar.inbound.capacity import Capacity
-from meshq_sidecar.inbound.local_app import Gate, LocalApp
-from meshq_sidecar.inbound.received import Intake
+from meshq_sidecar.inbound.job import Intake
 from tests.support.harness import Harness
 
 

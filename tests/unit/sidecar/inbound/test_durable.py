@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import DeadLetter, Request, Response, decode, encode
-from meshq.ports import Publication
-from meshq_sidecar.inbound import later
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, Request, Response, decode, encode
+from meshq.interfaces import Publication
+from meshq_sidecar.inbound import version_skew as later
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
@@ -506,7 +506,7 @@ async def test_newer_wire_version_waits_for_an_upgraded_sidecar(
         assert await orders.metric("meshq_later_versions_total") == count
     assert (await harness.depth(WORK), await harness.depth(DEAD), orders.app.requests) == ((0, 0), (0, 0), [])
 
-    monkeypatch.setattr("meshq_sidecar.inbound.received.decode", lambda data: decode(b"\x01" + data[1:]))
+    monkeypatch.setattr("meshq_sidecar.inbound.job.decode", lambda data: decode(b"\x01" + data[1:]))
 
     request = await orders.app.next_request()
     assert (request.id, request.headers["Meshq-Caller"]) == ("m1", "checkout")

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from meshq.core import topology
-from meshq.core.message import Request, encode
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, encode
+from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 QUEUE = topology.subscription_queue("orders", "settled", "payments.settled.v1")

@@ -9,7 +9,7 @@ import pytest
 
 from meshq import Context, MeshError, Problem, Retry, Service
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.idempotency import Keeping
+from meshq.core.delivery.idempotency import Keeping
 from tests.support.harness import Harness, Pod, Response
 
 REPROCESSED = "meshq_idempotency_reprocessed_total"

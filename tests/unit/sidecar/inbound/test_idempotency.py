@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
+from meshq.core.protocol import topology
 from tests.support.harness import Harness, Pod, Response
 
 WORK = "meshq.orders.v1.work"

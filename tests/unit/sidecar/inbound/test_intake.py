@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.sizes import Held, Memory
+from meshq.core.protocol import topology
+from meshq.core.traffic.limits import Held, Memory
 from tests.support.harness import AppRequest, Harness, Pod
 
 CALLS, WORK = "meshq.orders.v1.call", "meshq.orders.v1.work"

@@ -9,7 +9,7 @@ import pytest
 
 from meshq import Problem
 from meshq.core.http import Failed, Failure, Headers, HttpRequest, HttpResponse
-from meshq.core.sizes import Unread
+from meshq.core.traffic.limits import Unread
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import Pong

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import Request, encode
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, encode
+from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 CALLS, WORK = "meshq.orders.v2.call", "meshq.orders.v2.work"

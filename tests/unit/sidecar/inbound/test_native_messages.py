@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 import pytest
 
 from meshq.adapters.amqp.consumer import AmqpDelivery
-from meshq.core.message import CONTENT_TYPE, NativeMessage, Request, encode
-from meshq.core.plain import MAX_HEADERS, MOST_BYTES
-from meshq.core.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue
-from meshq.ports import Publication, Published
-from meshq_sidecar.inbound.received import as_request, stable_id
+from meshq.core.interop.amqp_mapping import MAX_HEADERS, MOST_BYTES
+from meshq.core.protocol.message import CONTENT_TYPE, NativeMessage, Request, encode
+from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology, subscription_queue
+from meshq.interfaces import Publication, Published
+from meshq_sidecar.inbound.job import as_request, stable_id
 from tests.support.amqp_fields import FIELDS, nested_arrays, with_headers
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery

@@ -5,9 +5,9 @@ from collections import defaultdict
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import Request, encode
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, encode
+from meshq.interfaces import Publication
 from tests.support.harness import AppRequest, Harness, Pod, Response
 
 KEYS = {"a": "a", "b": "b6", "c": "b14"}

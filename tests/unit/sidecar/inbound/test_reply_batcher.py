@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import decode
-from meshq_sidecar.inbound import answering
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import decode
+from meshq_sidecar.inbound import reply_batcher as answering
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"

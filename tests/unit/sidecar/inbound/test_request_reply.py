@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import Fault, Request, Response, decode, encode
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Fault, Request, Response, decode, encode
+from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
 from meshq.core.errors import Code
-from meshq.core.message import Fault, Message, Request, Response, encode
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Fault, Message, Request, Response, encode
+from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 RESULTS = "meshq.checkout.results"

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import Request, encode
-from meshq.ports import Publication
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, encode
+from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 OPERATOR = "meshq-control"

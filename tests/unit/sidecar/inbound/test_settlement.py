@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.core import topology
-from meshq.core.message import Request, decode, encode
-from meshq.ports import Publication, Published
-from meshq_sidecar.inbound.received import Recent
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import Request, decode, encode
+from meshq.interfaces import Publication, Published
+from meshq_sidecar.inbound.job import Recent
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from meshq.core.picture_format import decode_picture
-from meshq.core.policy import Policy
-from meshq.ports import NotAllowed
+from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.snapshot_codec import decode_picture
+from meshq.interfaces import NotAllowed
 from tests.support.harness import Harness, Pod
 
 MAX_RETRY_SECONDS = 6.01

@@ -1,6 +1,6 @@
 """The token bucket that limits registrations and snapshot reads."""
 
-from meshq_sidecar.membership.patience import Bucket
+from meshq_sidecar.membership.throttle import Bucket
 
 
 def test_bucket_allows_a_burst_and_then_a_steady_rate() -> None:

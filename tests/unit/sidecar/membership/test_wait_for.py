@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from meshq.ports import Announced
+from meshq.interfaces import Announced
 from tests.support.harness import Harness, Pod
 
 

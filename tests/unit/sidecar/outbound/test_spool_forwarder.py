@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from meshq.adapters.spool.disk import DiskSpool
-from meshq.core import topology
-from meshq.core.message import DeadLetter, Request, decode
-from meshq.ports import Publication, Published
-from meshq_sidecar.outbound import spooling
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, Request, decode
+from meshq.interfaces import Publication, Published
+from meshq_sidecar.outbound import spool_forwarder as spooling
 from tests.support.harness import Harness, Pod
 from tests.support.harness.faults import Fault
 from tests.support.spools import appended

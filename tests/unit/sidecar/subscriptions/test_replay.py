@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from meshq.core import topology
-from meshq.core.message import DeadLetter, DecodeError, Request, encode, encode_request
-from meshq.ports import Delivery, Publication, Published
-from meshq_sidecar.inbound import later
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, DecodeError, Request, encode, encode_request
+from meshq.interfaces import Delivery, Publication, Published
+from meshq_sidecar.inbound import version_skew as later
 from tests.support.amqp_fields import nested_arrays, with_headers
 from tests.support.harness import Harness, Pod
 

@@ -15,8 +15,8 @@
 --                   on <field of `subscriptions`>: empty; puts the declaration of that subscription into snapshots
 --   unsaid   zset   <id>, or '' for all of the service, by the time of a change that the mesh may not have been told of yet
 --   callers  hash   <major> <caller>: when that was last said
---   subscriptions  hash   <what tells it from others>: when it was last said, a space, the subscription (core/known_subscriptions.py)
---   reports  hash   <id>: when it last reported for scaling, a space, the report (meshq/core/reports.py);
+--   subscriptions  hash   <what tells it from others>: when it was last said, a space, the subscription (core/subscriptions/records.py)
+--   reports  hash   <id>: when it last reported for scaling, a space, the report (meshq/core/registry/load_reports.py);
 --                   :<queue> the same of a replay subscription, whoever copies for it or did
 --   paused   hash   <id> of one that left or was deleted: msgpack of the operator's pause, and `kept`, until when that is remembered
 -- and in a key that the service itself may not write (redis/scripts.py)

@@ -11,7 +11,7 @@ local function renew(id, status)
     redis.call('HSET', REPORTS, id, int(NOW) .. ' ' .. ARGV[6])
   end
   guarded(tonumber(ARGV[5]), false)
-  -- Not again within QUIET_AGAIN (core/instances.py), or one that keeps falling silent and coming back would stop everything.
+  -- Not again within QUIET_AGAIN (core/registry/instances.py), or one that keeps falling silent and coming back would stop everything.
   if back and NOW >= (tonumber(redis.call('HGET', ABOUT, 'returned')) or 0) + 4 * tonumber(ARGV[5]) then
     redis.call('HSET', ABOUT, 'returned', int(NOW))
   end

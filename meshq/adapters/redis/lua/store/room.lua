@@ -1,6 +1,6 @@
 -- Take room for something that is kept, or give it back. ARGS: the amount (negative to give back), for how long, how much there
 -- may be in all. Replies whether there was room. The first key counts all there is, the second what one service has: that has a
--- share, by the rule of core/idempotency.py (has_room). Where there are no shares both are the same.
+-- share, by the rule of core/delivery/idempotency.py (has_room). Where there are no shares both are the same.
 --
 -- Counted by a window: what is kept is entered under the ten minutes in which its time ends, and those that have passed are
 -- taken off. So it counts as kept up to ten minutes longer than it is, and never less; what was entered by somebody who was

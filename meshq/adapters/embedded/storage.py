@@ -1,0 +1,304 @@
+"""The embedded broker's queues on disk, and the kind of file that they share with the embedded store: SQLite in WAL mode,
+synced at every commit. Only one process at a time can open a file.
+
+One thread writes (meshq/adapters/sqlite.py). In a batch, new messages come last. A message is delivered only after its
+commit, so a deletion always concerns an earlier batch. A dead letter moves by an addition and a deletion in one batch.
+
+If a batch cannot be written, only its new messages are refused. The rest is tried again: after a lost deletion a
+message would be handled twice, and after a lost move it would stay too long.
+
+If a body is not in memory, the event loop reads it over a connection of its own."""
+
+import logging
+import os
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import astuple, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgpack
+
+from meshq.adapters import lock
+from meshq.adapters.embedded.delivery import DiskBody, QueuedMessage, QueueOrLog, pack_deaths, unpack_deaths
+from meshq.adapters.embedded.log import LoggedMessage
+from meshq.adapters.lock import Unusable
+from meshq.adapters.sqlite import Committer, OnCommit, prepared
+from meshq.core.protocol.topology import Binding, ExchangeSpec, Queue, Topology
+from meshq.interfaces import Publication
+
+log = logging.getLogger(__name__)
+
+SCHEMA_VERSION = 1
+"""Stored as the file's `user_version`."""
+
+Statement = tuple[str, Sequence[object]]
+"""SQL and its parameters."""
+
+
+@dataclass
+class _Batch:
+    retried: list[Statement] = field(default_factory=list)
+    """Statements that are tried again if the commit fails."""
+    refusable: list[Statement] = field(default_factory=list)
+    """Statements that are dropped if the commit fails."""
+    waiting: list[OnCommit] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.retried or self.refusable or self.waiting)
+
+    def kept(self, after: "_Batch") -> "_Batch":
+        waiting = [w for w in self.waiting if w.kept] + after.waiting
+        return _Batch(self.retried + after.retried, after.refusable, waiting)
+
+
+class DiskFile:
+    """A file that only this process has open, with a thread that writes it and a connection for the event loop's
+    reads. `tables` is SQL that creates missing tables. `on_fault` gets an error when writing begins to fail, and ""
+    when it works again. Raises Unusable."""
+
+    def __init__(self, path: Path, tables: str, on_fault: Callable[[str], None]) -> None:
+        self._path = path
+        with ExitStack() as opened, self._translated():
+            self._lock_fd = lock.hold(path.with_name(path.name + ".lock"), path)
+            opened.callback(os.close, self._lock_fd)
+            self._db = opened.enter_context(closing(self._connect()))
+            self._create(tables)
+            self._reading = opened.enter_context(closing(self._connect()))
+            self._opened = opened.pop_all()
+        self._committer = Committer(path, _Batch, self._commit, on_fault)
+
+    async def close(self) -> None:
+        """Write all changes if possible, then close the file."""
+        await self._committer.close()
+        self._opened.close()
+
+    def _connect(self) -> sqlite3.Connection:
+        return prepared(sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), "")
+
+    def _create(self, tables: str) -> None:
+        (version,) = self._db.execute("PRAGMA user_version").fetchone()
+        if version > SCHEMA_VERSION:
+            raise Unusable(
+                f"{self._path} was written by a later version of meshq: run that version, or use another directory"
+            )
+        if version < SCHEMA_VERSION:
+            self._db.executescript(f"BEGIN IMMEDIATE; {tables} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
+
+    def _commit(self, batch: _Batch) -> None:
+        with self._db:
+            cursor = self._db.execute("BEGIN IMMEDIATE")
+            if self._committer.failing:  # the batch may be empty, and would not show whether writing works again
+                cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+            for sql, parameters in batch.retried + batch.refusable:
+                cursor.execute(sql, parameters)
+
+    @contextmanager
+    def _translated(self, kind: type[Exception] = Unusable) -> Iterator[None]:
+        """Turns SQLite's errors into errors of this kind."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise kind(
+                f"{self._path} cannot be used ({error}): move it away to start empty, or put a good copy in its place"
+            ) from error
+
+
+TABLES = """
+CREATE TABLE IF NOT EXISTS exchange (name TEXT PRIMARY KEY, kind TEXT, internal INTEGER, arguments BLOB) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS queue (name TEXT PRIMARY KEY, arguments BLOB) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS binding (source TEXT, destination TEXT, key TEXT, to_exchange INTEGER,
+    PRIMARY KEY (source, destination, key, to_exchange)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS body (number INTEGER PRIMARY KEY, content BLOB);
+CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, queue TEXT, exchange TEXT, key TEXT, message_id TEXT, kind TEXT,
+    reply_to TEXT, user TEXT, expiration_ms INTEGER, arrived_ms INTEGER, priority INTEGER, deaths BLOB, body INTEGER);
+CREATE TABLE IF NOT EXISTS delivered (seq INTEGER PRIMARY KEY, times INTEGER);
+CREATE TABLE IF NOT EXISTS record (log TEXT, number INTEGER, exchange TEXT, key TEXT, message_id TEXT, kind TEXT,
+    reply_to TEXT, user TEXT, at_ms INTEGER, priority INTEGER, body BLOB, PRIMARY KEY (log, number));
+"""
+_MESSAGE = (
+    "seq, queue, user, arrived_ms, deaths, body, exchange, key, message_id, kind, reply_to, expiration_ms, priority"
+)
+_RECORD = "number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body"
+"""The columns, in the order in which rows are written and read."""
+_ADD_MESSAGE = f"INSERT INTO message ({_MESSAGE}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_ADD_RECORD = f"INSERT INTO record (log, {_RECORD}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+ADD_BODY = "INSERT INTO body VALUES (?, ?)"
+_DELIVERED = "INSERT INTO delivered VALUES (?, 1) ON CONFLICT DO UPDATE SET times = times + 1"
+_RECORDS = f"SELECT {_RECORD} FROM record WHERE log = ? AND number >= ? ORDER BY number LIMIT ?"
+_SINCE = "SELECT number FROM record WHERE log = ? AND number >= ? AND at_ms >= ? ORDER BY number LIMIT 1"
+
+READ_BYTES = 4 * 1024 * 1024
+"""One read of a log ends with the record that reaches this size."""
+
+
+def insertions(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
+    """The statements that store those entries that are durable. The file has all times in mesh time."""
+    found: list[Statement] = []
+    for entry in entries:
+        name, p = entry.place.spec.name, entry.publication
+        about = (p.exchange, p.key, p.message_id, p.kind, p.reply_to)
+        if entry.on_disk is not None:
+            arrived_ms = now_ms - round((now - entry.arrived) * 1000)
+            where = (entry.seq, name, entry.user, arrived_ms, pack_deaths(entry.deaths), entry.on_disk.number)
+            found.append((_ADD_MESSAGE, (*where, *about, p.expiration_ms, p.priority)))
+        elif entry.place.is_log:
+            found.append((_ADD_RECORD, (name, entry.seq, now_ms, entry.user, *about, p.priority, p.body)))
+    return found
+
+
+class MessageStore(DiskFile):
+    """First read the state that an earlier process left, then call `start`, and write from that event loop."""
+
+    def __init__(self, path: Path, on_fault: Callable[[str], None]) -> None:
+        super().__init__(path, TABLES, on_fault)
+        self.start = self._committer.start
+
+    def topology(self) -> Topology:
+        rows = self._db.execute
+        with self._translated():
+            exchanges = rows("SELECT name, kind, internal, arguments FROM exchange").fetchall()
+            queues = rows("SELECT name, arguments FROM queue").fetchall()
+            bindings = rows("SELECT source, destination, key, to_exchange FROM binding").fetchall()
+        return Topology(
+            tuple(ExchangeSpec(name, kind, bool(internal), _arguments(of)) for name, kind, internal, of in exchanges),
+            tuple(Queue(name, _arguments(of)) for name, of in queues),
+            tuple(Binding(source, to, key, bool(to_exchange)) for source, to, key, to_exchange in bindings),
+        )
+
+    def last_seq(self) -> int:
+        with self._translated():
+            return self._db.execute("SELECT max(seq) FROM message").fetchone()[0] or 0
+
+    def messages(self, queues: Mapping[str, QueueOrLog], now: float, now_ms: int) -> Iterator[QueuedMessage]:
+        """The messages of these queues, in the order of their arrival. Their bodies stay on the disk."""
+        rows = self._db.execute
+        with self._translated():
+            delivered = dict(rows("SELECT seq, times FROM delivered"))
+            sizes = rows("SELECT number, length(content) FROM body")
+            bodies = {number: DiskBody(number, size, kept=False) for number, size in sizes}
+            messages = rows(f"SELECT {_MESSAGE} FROM message ORDER BY seq").fetchall()
+        for seq, queue, user, arrived_ms, deaths, number, exchange, key, *more in messages:
+            if queue in queues:
+                publication, body = Publication(exchange, key, b"", *more), bodies[number]
+                arrived = now - max(0, now_ms - arrived_ms) / 1000
+                entry = QueuedMessage(seq, queues[queue], publication, user, arrived, body, unpack_deaths(deaths))
+                entry.deliveries = delivered.get(seq, 0)
+                body.references += 1
+                yield entry
+
+    def record_sizes(self, log_name: str) -> Iterator[tuple[int, int, int]]:
+        """(number, time, bytes) of each record of a log, in order. Call this before `start`."""
+        with self._translated():
+            sql = "SELECT number, at_ms, length(body) FROM record WHERE log = ? ORDER BY number"
+            yield from self._db.execute(sql, (log_name,))
+
+    @property
+    def started(self) -> bool:
+        return self._committer.started
+
+    def body(self, number: int) -> bytes | None:
+        """None if the body cannot be read now; the reason is logged."""
+        found = self.read("SELECT content FROM body WHERE number = ?", (number,))
+        return found[0][0] if found else None
+
+    def read(self, sql: str, parameters: tuple[object, ...], most_bytes: int = 0) -> list[Any]:
+        """Run a query and return its rows. With `most_bytes`, the last column must be a body, and reading stops once
+        the bodies exceed that size."""
+        found = []
+        size = 0
+        try:
+            cursor = self._reading.execute(sql, parameters)
+            for row in cursor:
+                found.append(row)
+                size += len(row[-1]) if most_bytes else 0
+                if size > most_bytes:
+                    break
+            cursor.close()  # an unfinished read would keep SQLite from resetting its WAL
+        except sqlite3.Error as error:
+            log.error("%s cannot be read (%s); its messages wait until it can", self._path, error)
+        return found
+
+    def put_exchange(self, spec: ExchangeSpec) -> None:
+        row = (spec.name, spec.kind, spec.internal, msgpack.packb(spec.arguments))
+        self.write("INSERT OR REPLACE INTO exchange VALUES (?, ?, ?, ?)", row)
+
+    def put_queue(self, queue: Queue) -> None:
+        self.write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (queue.name, msgpack.packb(queue.arguments)))
+
+    def put_binding(self, binding: Binding) -> None:
+        self.write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", astuple(binding))
+
+    def delete_queue(self, name: str) -> None:
+        """The queue must be empty."""
+        self.write("DELETE FROM queue WHERE name = ?", (name,))
+
+    def delete_binding(self, binding: Binding) -> None:
+        sql = "DELETE FROM binding WHERE source = ? AND destination = ? AND key = ? AND to_exchange = ?"
+        self.write(sql, astuple(binding))
+
+    def append(self, added: list[Statement], done: Callable[[bool], None]) -> None:
+        """`done` gets True once the rows are on the disk, or False if they could not be written."""
+        with self._committer as batch:
+            batch.refusable += added
+            batch.waiting.append(OnCommit(done, kept=False))
+
+    def move(self, added: list[Statement], seq: int | None, body: int | None, done: Callable[[], None]) -> None:
+        """Replace the message `seq` and its body by these rows. `done` is called once they are on the disk, however
+        long that takes."""
+        with self._committer as batch:
+            batch.retried += added if seq is None else added + _deletions(seq, body)
+            batch.waiting.append(OnCommit(lambda _: done(), kept=True))
+
+    def mark_delivered(self, seq: int) -> None:
+        with self._committer as batch:
+            batch.retried.append((_DELIVERED, (seq,)))
+
+    def delete(self, seq: int, body: int | None) -> None:
+        """Delete a message. `body` is the number of its body, or None if other messages still share that."""
+        with self._committer as batch:
+            batch.retried += _deletions(seq, body)
+
+    def write(self, sql: str, row: tuple[object, ...]) -> None:
+        """Run a statement with the next commit, and again until it is written."""
+        with self._committer as batch:
+            batch.retried.append((sql, row))
+
+
+class DiskRecords:
+    """`Records` of one log in the file."""
+
+    def __init__(self, store: MessageStore, log: str) -> None:
+        self._store = store
+        self._log = log
+
+    def add(self, record: LoggedMessage) -> None:
+        """Nothing to do: the record was written with the other rows of its publication."""
+
+    def read(self, start: int, most: int) -> list[LoggedMessage]:
+        return [
+            LoggedMessage(number, at_ms, Publication(exchange, key, body, ident, kind, reply_to, None, priority), user)
+            for number, at_ms, user, exchange, key, ident, kind, reply_to, priority, body in self._store.read(
+                _RECORDS, (self._log, start, most), READ_BYTES
+            )
+        ]
+
+    def since(self, start: int, at_ms: int) -> int | None:
+        found = self._store.read(_SINCE, (self._log, start, at_ms))
+        return found[0][0] if found else None
+
+    def cut(self, start: int) -> None:
+        self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._log, start))
+
+
+def _deletions(seq: int, body: int | None) -> list[Statement]:
+    row = (seq,)
+    found: list[Statement] = [("DELETE FROM message WHERE seq = ?", row), ("DELETE FROM delivered WHERE seq = ?", row)]
+    if body is not None:
+        found.append(("DELETE FROM body WHERE number = ?", (body,)))
+    return found
+
+
+def _arguments(packed: bytes) -> tuple[tuple[str, str | int], ...]:
+    return tuple((name, value) for name, value in msgpack.unpackb(packed))

@@ -1,0 +1,112 @@
+"""Keeps the picture of the mesh in a file, for a sidecar that starts while the registry is away.
+
+The file is a cache: nothing needs it, and it is not synced. A faulty file is logged and ignored. The file tells the
+sidecar where services are, so a file that other users may write is not read."""
+
+import hashlib
+import logging
+import os
+import stat
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.snapshot_codec import KeptPicture, decode_picture, encode_picture
+
+logger = logging.getLogger(__name__)
+
+MAX_BYTES = 32 * 2**20
+"""Enough for about 100,000 instances."""
+
+_WRITE_LOCK = threading.Lock()
+"""The temporary file is named after the process, and `meshq dev` runs several sidecars in one process."""
+
+
+def cache_folder(environment: Mapping[str, str]) -> Path | None:
+    """This user's folder for caches (XDG base directory specification); None if no home is set."""
+    base = environment.get("XDG_CACHE_HOME", "")
+    if os.path.isabs(base):
+        return Path(base) / "meshq"
+    home = environment.get("HOME", "")
+    return Path(home) / ".cache" / "meshq" if os.path.isabs(home) else None
+
+
+class PictureFile:
+    """The file of one mesh at one registry. Several sidecars may share it; the last one to write wins. `private`
+    requires that only this user can write to the folder, which a pod's volume may not satisfy. `load` and `save` may be
+    called from one thread at a time, and never raise."""
+
+    def __init__(self, folder: Path, registry_url: str, mesh: str, *, private: bool) -> None:
+        # Hashed, because the URL may hold a password.
+        name = hashlib.sha256(f"{registry_url}\n{mesh}".encode()).hexdigest()[:32]
+        self._path = folder / f"picture-{name}"
+        self._private = private
+        self._fault = ""
+        """The last write error, so that it is logged only once."""
+
+    def load(self) -> KeptPicture | None:
+        """None if there is no usable file."""
+        try:
+            return decode_picture(self._read())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError) as error:
+            logger.warning("the saved picture of the mesh in %s is not used: %s", self._path, error)
+            return None
+
+    def save(self, picture: Snapshot, saved_ms: int) -> None:
+        try:
+            with _WRITE_LOCK:
+                self._write(encode_picture(picture, saved_ms))
+        except (OSError, ValueError) as error:
+            before, self._fault = self._fault, getattr(error, "strerror", None) or str(error)
+            if self._fault != before:
+                logger.warning(
+                    "the picture of the mesh cannot be kept in %s (%s), so a start without the registry begins with none; "
+                    "set MESHQ_SPOOL_DIR to a directory that can be written",
+                    self._path,
+                    self._fault,
+                )
+        else:
+            self._fault = ""
+
+    def _read(self) -> bytes:
+        """Raises OSError, ValueError."""
+        self._check_folder()
+        descriptor = os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        with os.fdopen(descriptor, "rb") as file:
+            found = os.fstat(descriptor)
+            _check_ours(found, "it")
+            if not stat.S_ISREG(found.st_mode) or found.st_size > MAX_BYTES:
+                raise ValueError("it is not a regular file, or it is far too large")
+            return file.read(MAX_BYTES)
+
+    def _write(self, data: bytes) -> None:
+        """Write the whole file or nothing. Raises OSError, ValueError."""
+        if len(data) > MAX_BYTES:
+            raise ValueError(f"it has {len(data)} bytes, more than the limit of {MAX_BYTES}")
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._check_folder()
+        new = self._path.with_name(f"{self._path.name}.{os.getpid()}.new")
+        new.unlink(missing_ok=True)
+        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(data)
+            new.replace(self._path)
+        except BaseException:
+            with suppress(OSError):
+                new.unlink()
+            raise
+
+    def _check_folder(self) -> None:
+        if self._private:
+            _check_ours(os.stat(self._path.parent), "its directory")
+
+
+def _check_ours(found: os.stat_result, what: str) -> None:
+    """Raises ValueError."""
+    if found.st_uid != os.geteuid() or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise ValueError(f"{what} belongs to another user, or others may write to it")

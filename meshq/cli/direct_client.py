@@ -1,0 +1,91 @@
+"""Reaches a mesh through its broker and registry, without a control API. It runs the control API's own code."""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Coroutine, Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from meshq.adapters.clock import SystemClock
+from meshq.cli.client import MeshAway, checked
+from meshq.control import DOMAIN
+from meshq.control.app import mesh_at
+from meshq.control.authorization import Access
+from meshq.control.errors import Unreachable
+from meshq.control.mesh import ControlledMesh
+from meshq.core.errors import Refused
+from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.protocol.call import address_of
+
+if TYPE_CHECKING:
+    from meshq.control.api.application import ControlApplication
+
+T = TypeVar("T")
+
+
+class Direct:
+    """Implements cli.reach.Reach. Raises BadSettings."""
+
+    def __init__(self, broker: str, registry: str, environment: Mapping[str, str]) -> None:
+        logging.disable()  # the answer says what went wrong
+        self._runner = asyncio.Runner()
+        self._one = threading.Lock()
+        """`meshq top` sends requests from several threads, and one of them may still be running at `close`."""
+        self._closed = False
+        try:
+            self._mesh = self._runner.run(self._open(broker, registry, environment))
+        except BaseException:
+            self._runner.close()
+            logging.disable(logging.NOTSET)
+            raise
+
+    async def _open(self, broker: str, registry: str, environment: Mapping[str, str]) -> ControlledMesh:
+        mesh = mesh_at(broker, registry, environment.get("MESHQ_MESH") or "default", environment, SystemClock())
+        await mesh.open()
+        return mesh
+
+    @cached_property
+    def _api(self) -> "ControlApplication":
+        """Imported on first use, because FastAPI is slow to load and `call` and `publish` do not need it."""
+        from meshq.control.api.application import ControlApplication
+
+        return ControlApplication(self._mesh, Access(DOMAIN))
+
+    def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
+        try:
+            with self._one:
+                if self._closed:
+                    raise MeshAway("this connection to the mesh is closed")
+                return checked(self._runner.run(asyncio.wait_for(self._api.respond(request), timeout)), "")
+        except TimeoutError as error:
+            raise MeshAway(f"broker and registry did not answer within {timeout:g} s: try again") from error
+
+    def call(self, request: HttpRequest, address: str, timeout: float) -> HttpResponse:
+        try:
+            return self._run(self._mesh.call(request, address_of(address), request.target))
+        except Refused as refused:
+            return refused.problem.as_response()
+
+    def publish(self, request: HttpRequest) -> HttpResponse:
+        return self._run(self._mesh.publish(request))
+
+    def wait(self, seconds: float) -> None:
+        with self._one:
+            if not self._closed:
+                self._runner.run(asyncio.sleep(seconds))  # the loop keeps the connections alive
+
+    def close(self) -> None:
+        with self._one:
+            self._closed = True
+            if "_api" in vars(self):
+                self._runner.run(self._api.overview.close())
+            self._runner.run(self._mesh.close())
+        self._runner.close()
+        logging.disable(logging.NOTSET)
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        try:
+            return self._runner.run(work)
+        except Unreachable as fault:
+            raise MeshAway(str(fault)) from fault

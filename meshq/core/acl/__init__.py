@@ -1,0 +1,1 @@
+"""RabbitMQ permissions and definitions, and Redis ACL rules."""

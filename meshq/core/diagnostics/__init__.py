@@ -1,0 +1,1 @@
+"""The message journal, the tap, redaction, and the findings of `meshq check`."""

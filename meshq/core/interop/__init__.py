@@ -1,0 +1,1 @@
+"""Interoperability with native AMQP clients and Celery."""

@@ -1,0 +1,1 @@
+"""The wire format, calls, CloudEvents, the broker topology and dead-letter records."""

@@ -1,0 +1,583 @@
+"""The body of a broker message: wire version 1.
+
+A body has one or more records, one after the other. This version sends one and reads up to MAX_RECORDS:
+
+    u8   wire version, 1
+    u32  length of the header, big-endian
+    u32  length of the payload, big-endian
+    header   a msgpack map with short string keys, below
+    payload  the HTTP body, raw; empty if there is none
+
+The payload is not part of the map. So a large one is neither scanned nor copied twice, and msgpack never parses more
+than MAX_HEADER. Strings are msgpack str (UTF-8), bytes are bin. A reader ignores unknown keys; a missing key means the
+default. A `word` is a str of visible ASCII, because it becomes the value of a header. Test vectors:
+tests/data/vectors/message-v1.json.
+
+So a release may add keys and error codes, and older ones still understand its messages. Any other change needs wire
+version 2: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE mean the same in every
+version.
+
+    every record
+      k   str   kind: "q" request, "r" response, "f" fault (an error by meshq itself), "x" dead letter
+      i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; an answer has the id of its request
+    request
+      m   str   method
+      p   bin   origin-form target: path and query as the caller wrote them
+      h   array field names and values in turn, all bin
+      e   bool  the request had a body (possibly empty); default: payload is not empty
+      f   word  the calling service, as it claims; unverified
+      s   str   selector that the receiver must satisfy; absent if the topic is enough
+      d   uint  deadline, mesh time in Unix milliseconds; absent: none
+      w   uint  milliseconds left until the deadline when the message was sent
+      n   uint  attempt, default 1
+      o   uint  how often receivers outside the selector returned the message, default 0
+      c   word  the proved caller; trusted only in a message that the receiving service or an operator published
+      a   uint  a durable message: when it was accepted, mesh time in Unix milliseconds. It is retried, and in the
+                end becomes a dead letter. Absent: a waited call, which has no v, b, r, j or y
+      x   str   ordering key, 1 to 200 characters without control characters
+      z   bool  a copy for a route policy's `mirror`, whose answer nobody gets; default false
+      l   uint  an event from a log: when the replay began that copied it, mesh time in Unix milliseconds; default 0
+      g   bool  the caller received the Idempotency-Key with another request and passed it on; default false
+      gk  bool  the caller's SDK generated the Idempotency-Key; default false
+      v   word  an event's topic; the receiver's subscription has the path, and p does not count
+      b   bin   the path of the caller's app that gets the result
+      r   word  routing key on the replies exchange for a copy of the answer, if the caller waits a while
+      j   uint  how often the message was replayed from the dead letters, default 0
+      u   bin   the path prefix under which the caller sees the app, if any; the app sees only the rest of the path
+      t   uint  how often an instance broke off or was lost, maybe because of this message; default 0
+      q   bool  the caller named no version, so the topic is the current major or its substitute; default false
+      y   word  a durable message: the `Meshq-Again` of its last attempt, at most MAX_AGAIN characters
+      am  array made from a native AMQP message: its external queue (str), its encoded properties (bin), why they cannot
+                be decoded (str), and the size of its body (uint) if that differs from the HTTP body, else nil. That
+                body is then the end of the payload
+    response
+      s   uint  status
+      h   array as above
+      y   word  <service>/<version>/<instance> that answered
+      n   uint  attempt, default 1
+      f   word  a result: the reason of the request's dead letter; absent if there is none
+      b   bin   a result: the callback of its request, which the id proves (meshq.core.delivery.results)
+      p   word  a result: the `traceparent` of its request
+      g   str   a result with a callback: the `tracestate` of its request, at most MAX_TRACE_LIST printable characters
+      a   str   a result with a callback: the `baggage` of its request, likewise
+    fault
+      c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
+      t   str   detail, for people
+      r   bool  whether repeating the request may succeed
+      y   word  the source of the fault
+      f, b, p, g, a   as in a response
+    dead letter; its payload is the unchanged body of the broker message that nobody could handle
+      c   word  reason, as in meshq.core.protocol.dead_letters
+      t   str   detail, for people
+      q   str   the message's queue
+      a   uint  the time of death, mesh time in Unix milliseconds
+      y   word  <service>/<version>/<instance> that gave up
+      s   uint  status of the app's last answer, absent if there was none
+      e   bin   the beginning of that answer, at most MAX_EXCERPT bytes
+      n   uint  attempts made, default 0
+      u   word  the sender, if the broker or our own service proved it
+      g   uint  the size of the broker message, if the payload is only its beginning; default 0: it is complete
+
+AMQP properties repeat the fields that brokers and operators need (message_id, type, reply_to, expiration, user_id). A
+header table would cost more to encode than all of this. meshq makes no message with another content type than
+CONTENT_TYPE."""
+
+import re
+import struct
+from itertools import chain
+from typing import Any, NamedTuple
+
+import msgpack
+
+from meshq.core.errors import TABLE, Code, Problem
+from meshq.core.http import Headers, are_names, controls, is_method, is_path, is_target
+
+CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
+WIRE_VERSION = 1
+LATER_VERSIONS = range(WIRE_VERSION + 1, 9)
+"""From 9 (a tab) on, the first byte may be that of a plain text."""
+MAX_HEADER = 256 * 1024
+"""Bytes of one record's header. The HTTP adapters accept at most 64 KiB of fields, so later versions have room."""
+MAX_FIELDS = 512
+MAX_RECORDS = 1000
+MAX_EXCERPT = 1024
+MAX_KEY = 200
+MAX_AGAIN = 4096
+MAX_TRACE_LIST = 8192
+"""The size up to which W3C Baggage (section 3.3.2) requires propagation."""
+
+_PREFIX = struct.Struct(">BII")
+_pack = msgpack.Packer().pack
+"""One shared packer: msgpack.packb allocates a buffer of 256 KiB for every call, often from the operating system."""
+_ID = re.compile(r"[A-Za-z0-9_-]{1,64}", re.ASCII)
+_PLAIN = re.compile(r"[\x21-\x7e]*", re.ASCII)
+
+
+def can_be_left(text: str) -> bool:
+    """Whether an attempt can leave this text for the next one."""
+    return 0 < len(text) <= MAX_AGAIN and _PLAIN.fullmatch(text) is not None
+
+
+class DecodeError(ValueError):
+    """Not wire version 1. The message says where and why."""
+
+
+class LaterVersion(DecodeError):
+    """A later release wrote this message. Another instance may be able to read it."""
+
+
+Which = tuple[str, int, int, int]
+"""The id, the attempt, `replays` and `replay_ms`. Together they identify a message."""
+
+
+class NativeMessage(NamedTuple):
+    """The native AMQP message that a request was made from. It travels with every retry and dead letter, because the
+    mapping to HTTP is not reversible."""
+
+    queue: str
+    """The external queue that it was consumed from; "" if it came from an exchange, a stream or a mesh queue."""
+    properties: bytes
+    """Encoded as on the wire (core/interop/amqp_properties.py)."""
+    error: str = ""
+    """Why the properties cannot be decoded. The request then lacks the headers, and must not reach the app."""
+    body: bytes | None = None
+    """None if the request has the same body."""
+
+
+class Request(NamedTuple):
+    id: str
+    method: str
+    target: bytes
+    headers: Headers
+    body: bytes | None
+    caller: str
+    selector: str = ""
+    deadline_ms: int | None = None
+    left_ms: int | None = None
+    attempt: int = 1
+    misses: int = 0
+    proved_caller: str = ""
+    accepted_ms: int | None = None
+    key: str = ""
+    event: str = ""
+    callback: bytes = b""
+    answer_to: str = ""
+    replays: int = 0
+    mirrored: bool = False
+    """A copy of a call that another version handles. Nobody gets its answer, and if it cannot be handled it is dropped.
+    So it has no `reply_to`, `callback` or `answer_to`. The app sees `Meshq-Mirror: 1`."""
+    replay_ms: int = 0
+    """When the replay began that copied this event from a log, in mesh time; 0 for any other message."""
+    passed_on: bool = False
+    """The caller got this idempotency key with another request, and did not choose it."""
+    prefix: bytes = b""
+    broke: int = 0
+    """How often an instance broke off with this message. For a waited call every break counts; for a durable message
+    only a break that cut off other messages too."""
+    unversioned: bool = False
+    again: str = ""
+    """The app's `Meshq-Again` from the last attempt. The app gets it back with the next one. For a waited call the
+    store keeps it, under the idempotency key."""
+    key_generated: bool = False
+    """The caller's SDK generated the idempotency key: see core/delivery/idempotency.py. The receiving app does not see this."""
+    native: NativeMessage | None = None
+
+    @property
+    def durable(self) -> bool:
+        return self.accepted_ms is not None
+
+    @property
+    def which(self) -> Which:
+        return self.id, self.attempt, self.replays, self.replay_ms
+
+    def with_native_body(self) -> "Request":
+        """Return the request with the body that was published, before it was taken out of an envelope."""
+        if self.native is None or self.native.body is None:
+            return self
+        return self._replace(body=self.native.body, native=self.native._replace(body=None))
+
+
+class Response(NamedTuple):
+    id: str
+    status: int
+    headers: Headers
+    body: bytes
+    served_by: str
+    attempt: int = 1
+    failed: str = ""
+    callback: bytes = b""
+    trace: str = ""
+    tracestate: str = ""
+    baggage: str = ""
+
+
+class Fault(NamedTuple):
+    id: str
+    code: Code
+    detail: str
+    retryable: bool
+    served_by: str = ""
+    failed: str = ""
+    callback: bytes = b""
+    trace: str = ""
+    tracestate: str = ""
+    baggage: str = ""
+
+    def as_problem(self) -> Problem:
+        return Problem(self.code, self.detail, self.retryable)
+
+
+class DeadLetter(NamedTuple):
+    id: str
+    reason: str
+    detail: str
+    queue: str
+    at_ms: int
+    instance: str
+    body: bytes
+    status: int | None = None
+    excerpt: bytes = b""
+    attempts: int = 0
+    sender: str = ""
+    whole: int = 0
+    """The size of the whole message, if `body` is only its beginning because the broker accepts no larger one."""
+
+
+Message = Request | Response | Fault | DeadLetter
+
+
+def is_id(text: str) -> bool:
+    """Whether this is a valid message id."""
+    return _ID.fullmatch(text) is not None
+
+
+def _sparse(record: type[Message], **keys: str) -> list[tuple[str, int, Any]]:
+    """(key, index in the tuple, default) for the keys that are written only if the value is not the default."""
+    return [(key, record._fields.index(name), record._field_defaults[name]) for key, name in keys.items()]
+
+
+_REQUEST = _sparse(
+    Request, s="selector", d="deadline_ms", w="left_ms", n="attempt", o="misses", c="proved_caller", x="key",
+    z="mirrored", l="replay_ms", g="passed_on", u="prefix", t="broke", q="unversioned", gk="key_generated",
+)  # fmt: skip
+_DURABLE = _sparse(Request, a="accepted_ms", v="event", b="callback", r="answer_to", j="replays", y="again")
+_RESPONSE = _sparse(Response, n="attempt", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
+_FAULT = _sparse(Fault, y="served_by", f="failed", b="callback", p="trace", g="tracestate", a="baggage")
+_DEAD_LETTER = _sparse(DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="whole")
+
+
+def _add(header: dict[str, Any], message: Message, sparse: list[tuple[str, int, Any]]) -> dict[str, Any]:
+    for key, place, default in sparse:
+        value = message[place]
+        if value is not default and value != default:  # the first test is quicker, and mostly enough
+            header[key] = value
+    return header
+
+
+def encode_request(message: Request) -> bytes:
+    headers, body = _flat(message.headers), message.body
+    header: dict[str, Any] = {
+        "k": "q",
+        "i": message.id,
+        "m": message.method,
+        "p": message.target,
+        "h": headers,
+        "f": message.caller,
+    }
+    if body == b"":
+        header["e"] = True
+    _add(header, message, _REQUEST)
+    if message.accepted_ms is not None:
+        _add(header, message, _DURABLE)
+    if (native := message.native) is not None:
+        header["am"] = [
+            native.queue,
+            native.properties,
+            native.error,
+            None if native.body is None else len(native.body),
+        ]
+        body = (body or b"") + (native.body or b"")
+    return _record(header, body or b"")
+
+
+def encode_response(message: Response) -> bytes:
+    headers = _flat(message.headers)
+    header = {"k": "r", "i": message.id, "s": message.status, "h": headers, "y": message.served_by}
+    return _record(_add(header, message, _RESPONSE), message.body)
+
+
+def encode_fault(message: Fault) -> bytes:
+    header = {"k": "f", "i": message.id, "c": message.code.value, "t": message.detail, "r": message.retryable}
+    return _record(_add(header, message, _FAULT), b"")
+
+
+def encode_dead_letter(message: DeadLetter) -> bytes:
+    ident, reason, detail, queue, at_ms, instance, body, *_ = message
+    header = {"k": "x", "i": ident, "c": reason, "t": detail, "q": queue, "a": at_ms, "y": instance}
+    return _record(_add(header, message, _DEAD_LETTER), body)
+
+
+def encode(message: Message) -> bytes:
+    match message:
+        case Request():
+            return encode_request(message)
+        case Response():
+            return encode_response(message)
+        case Fault():
+            return encode_fault(message)
+        case DeadLetter():
+            return encode_dead_letter(message)
+
+
+def decode(data: bytes) -> list[Message]:
+    """The records of one body, at least one. Raises DecodeError. Time and memory are linear in the number of bytes:
+    lengths are checked before anything is read, and msgpack sees at most MAX_HEADER bytes at a time."""
+    end = len(data)
+    messages: list[Message] = []
+    at = 0
+    while True:
+        if end - at < _PREFIX.size:
+            raise DecodeError(f"cut off: {end - at} bytes at offset {at}, where a record begins with {_PREFIX.size}")
+        version, header_size, payload_size = _PREFIX.unpack_from(data, at)
+        if version != WIRE_VERSION:
+            error = LaterVersion if version in LATER_VERSIONS else DecodeError
+            raise error(f"wire version {version} at offset {at}; this reads version {WIRE_VERSION}")
+        start = at + _PREFIX.size
+        if header_size > MAX_HEADER or start + header_size + payload_size > end:
+            raise DecodeError(
+                f"record at offset {at} claims {header_size} + {payload_size} bytes, {end - start} are there"
+            )
+        payload_at = start + header_size
+        at = payload_at + payload_size
+        messages.append(_message(data[start:payload_at], data[payload_at:at]))
+        if at == end:
+            return messages
+        if len(messages) == MAX_RECORDS:
+            raise DecodeError(f"more than {MAX_RECORDS} records in one body")
+
+
+def _record(header: dict[str, Any], payload: bytes) -> bytes:
+    packed: bytes = _pack(header)
+    return _PREFIX.pack(WIRE_VERSION, len(packed), len(payload)) + packed + payload
+
+
+def _flat(headers: Headers) -> list[bytes]:
+    return list(chain.from_iterable(headers))
+
+
+def _no_extension(code: int, data: bytes) -> Any:
+    raise DecodeError(f"msgpack extension type {code}, which wire version 1 does not use")
+
+
+def _message(header: bytes, payload: bytes) -> Message:
+    try:
+        fields = msgpack.unpackb(header, ext_hook=_no_extension, max_map_len=64, max_array_len=2 * MAX_FIELDS)
+    except DecodeError:
+        raise
+    except (ValueError, msgpack.UnpackException, RecursionError, OverflowError, TypeError) as error:
+        raise DecodeError(f"the header is not msgpack: {str(error)[:200]}") from error
+    if not isinstance(fields, dict):
+        raise DecodeError(f"the header is a {type(fields).__name__}, not a map")
+    get = fields.get
+    ident = get("i")
+    if not isinstance(ident, str) or _ID.fullmatch(ident) is None:
+        raise DecodeError("field i is not a message id")
+    kind = get("k")
+    if kind == "q":
+        return _request(ident, fields, payload)
+    if kind == "r":
+        return _response(ident, fields, payload)
+    if kind == "f":
+        return _fault(ident, fields)
+    if kind == "x":
+        return _dead_letter(ident, fields, payload)
+    raise DecodeError(f"field k is {kind[:20]!r}, not q, r, f or x" if isinstance(kind, str) else "field k is no str")
+
+
+def _request(ident: str, fields: dict[str, Any], payload: bytes) -> Request:
+    get = fields.get
+    method, target = get("m"), get("p")
+    if not isinstance(method, str) or not method.isascii() or not is_method(verb := method.encode()):
+        raise DecodeError("field m is not a method")
+    if not isinstance(target, bytes) or not is_target(target, verb):
+        raise DecodeError("field p is not the path of a request")
+    accepted_ms = _number(fields["a"], "a") if "a" in fields else None
+    native = None
+    if "am" in fields:
+        native, payload = _native(fields["am"], payload)
+    return Request(
+        ident,
+        method,
+        target,
+        read_headers(get("h")),
+        payload if payload or get("e") is True else None,
+        _plain(get("f", ""), "f", 63),
+        # Most messages have none of these keys. Looking for a key costs less than checking its default.
+        _text(fields["s"], "s", 100) if "s" in fields else "",
+        _number(fields["d"], "d") if "d" in fields else None,
+        _number(fields["w"], "w") if "w" in fields else None,
+        _number(fields["n"], "n") or 1 if "n" in fields else 1,
+        _number(fields["o"], "o") or 0 if "o" in fields else 0,
+        _plain(fields["c"], "c", 63) if "c" in fields else "",
+        accepted_ms,
+        _key(fields["x"]) if "x" in fields else "",
+        *(_NOTHING_DURABLE if accepted_ms is None else _durable(fields)),
+        "z" in fields and _flag(fields["z"], "z"),
+        _number(fields["l"], "l") or 0 if "l" in fields else 0,
+        "g" in fields and _flag(fields["g"], "g"),
+        _path(fields["u"], "u") if "u" in fields else b"",
+        _number(fields["t"], "t") or 0 if "t" in fields else 0,
+        "q" in fields and _flag(fields["q"], "q"),
+        _plain(fields["y"], "y", MAX_AGAIN) if accepted_ms is not None and "y" in fields else "",
+        "gk" in fields and _flag(fields["gk"], "gk"),
+        native,
+    )
+
+
+def _native(value: Any, payload: bytes) -> tuple[NativeMessage, bytes]:
+    """Return the native message, and the part of the payload that is the HTTP body."""
+    if not isinstance(value, list) or len(value) < 4 or not isinstance(value[1], bytes):
+        raise DecodeError("field am is not a native AMQP message")
+    native = NativeMessage(_text(value[0], "am", 255), value[1], _text(value[2], "am", MAX_HEADER))
+    size = _number(value[3], "am")
+    if size is None:
+        return native, payload
+    if size > len(payload):
+        raise DecodeError(f"field am claims a body of {size} bytes, and the payload has {len(payload)}")
+    start = len(payload) - size
+    return native._replace(body=payload[start:]), payload[:start]
+
+
+_NOTHING_DURABLE = ("", b"", "", 0)
+
+
+def _durable(fields: dict[str, Any]) -> tuple[str, bytes, str, int]:
+    return (
+        _plain(fields["v"], "v", 160) if "v" in fields else "",
+        _path(fields["b"], "b") if "b" in fields else b"",
+        _plain(fields["r"], "r", 255) if "r" in fields else "",
+        _number(fields["j"], "j") or 0 if "j" in fields else 0,
+    )
+
+
+def _flag(value: Any, name: str) -> bool:
+    if type(value) is not bool:
+        raise DecodeError(f"field {name} is not a boolean")
+    return value
+
+
+def _response(ident: str, fields: dict[str, Any], payload: bytes) -> Response:
+    get = fields.get
+    status = get("s")
+    if type(status) is not int or not 200 <= status <= 999:
+        raise DecodeError("field s is not the status of a response")
+    attempt = _number(fields["n"], "n") or 1 if "n" in fields else 1
+    served_by = _plain(get("y", ""), "y", 300)
+    return Response(ident, status, read_headers(get("h")), payload, served_by, attempt, *_result(fields))
+
+
+def _result(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
+    return (
+        _plain(fields["f"], "f", 63) if "f" in fields else "",
+        _path(fields["b"], "b") if "b" in fields else b"",
+        _plain(fields["p"], "p", 200) if "p" in fields else "",
+        _trace_list(fields["g"], "g") if "g" in fields else "",
+        _trace_list(fields["a"], "a") if "a" in fields else "",
+    )
+
+
+def is_trace_list(text: str) -> bool:
+    """Whether a result can carry this value of `tracestate` or `baggage`."""
+    return len(text) <= MAX_TRACE_LIST and text.isascii() and text.replace("\t", "").isprintable()
+
+
+def _trace_list(value: Any, name: str) -> str:
+    if not isinstance(value, str) or not is_trace_list(value):
+        raise DecodeError(f"field {name} is not printable ASCII of at most {MAX_TRACE_LIST} characters")
+    return value
+
+
+_CODES = {code.value: code for code in Code}
+
+
+def _fault(ident: str, fields: dict[str, Any]) -> Fault:
+    get = fields.get
+    code = _CODES.get(_plain(get("c"), "c", 63), Code.BAD_GATEWAY)
+    retryable = _flag(get("r", TABLE[code].retryable), "r")
+    detail, served_by = _text(get("t", ""), "t", MAX_HEADER), _plain(get("y", ""), "y", 300)
+    return Fault(ident, code, detail, retryable, served_by, *_result(fields))
+
+
+def _dead_letter(ident: str, fields: dict[str, Any], payload: bytes) -> DeadLetter:
+    get = fields.get
+    return DeadLetter(
+        ident,
+        _plain(get("c"), "c", 63),
+        _text(get("t", ""), "t", MAX_HEADER),
+        _text(get("q", ""), "q", 255),
+        _number(get("a", 0), "a") or 0,
+        _plain(get("y", ""), "y", 300),
+        payload,
+        _number(fields["s"], "s") if "s" in fields else None,
+        _excerpt(get("e", b"")),
+        _number(get("n", 0), "n") or 0,
+        _plain(get("u", ""), "u", 63),
+        _number(get("g", 0), "g") or 0,
+    )
+
+
+def _excerpt(value: Any) -> bytes:
+    if not isinstance(value, bytes) or len(value) > MAX_EXCERPT:
+        raise DecodeError(f"field e is not an excerpt of at most {MAX_EXCERPT} bytes")
+    return value
+
+
+def _key(value: Any) -> str:
+    text = _text(value, "x", MAX_KEY)
+    if not text or not text.isprintable():
+        raise DecodeError("field x is not an ordering key")
+    return text
+
+
+def _path(value: Any, name: str) -> bytes:
+    if not isinstance(value, bytes) or not is_path(value):
+        raise DecodeError(f"field {name} is not a path")
+    return value
+
+
+def read_headers(flat: Any) -> Headers:
+    if not isinstance(flat, list) or len(flat) % 2:
+        raise DecodeError("field h is not an array of names and values")
+    if not flat:
+        return []
+    names, values = flat[::2], flat[1::2]
+    try:
+        if controls(b"".join(values)):
+            raise DecodeError("field h has a control character in it")
+        if not are_names(names):
+            raise DecodeError("field h has a name in it that no header field can have")
+    except TypeError:  # join accepts no msgpack type but bytes
+        raise DecodeError("field h has something other than bytes in it") from None
+    return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time
+
+
+def _text(value: Any, name: str, longest: int) -> str:
+    if not isinstance(value, str) or len(value) > longest:
+        raise DecodeError(f"field {name} is not a text of at most {longest} characters")
+    return value
+
+
+def _plain(value: Any, name: str, longest: int) -> str:
+    """A text that becomes a header's value. A line break in it would begin another header."""
+    text = _text(value, name, longest)
+    if not text.isascii() or not text.isprintable() or " " in text:
+        raise DecodeError(f"field {name} has something other than visible ASCII in it")
+    return text
+
+
+def _number(value: Any, name: str) -> int | None:
+    if value is None:
+        return None
+    if type(value) is not int or not 0 <= value < 2**53:
+        raise DecodeError(f"field {name} is not a number from 0 to 2^53")
+    return value

@@ -1,0 +1,1 @@
+"""Instances, registry snapshots, route policies, load reports and recovery after data loss."""

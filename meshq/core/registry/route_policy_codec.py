@@ -1,0 +1,207 @@
+"""The normalised form of a route policy: the JSON that the registry stores and the control API returns.
+
+`meshq.formats.route_policy` validates what users write. The decoder here reads only the normalised form, so that the
+sidecar needs no pydantic. It checks just enough that a corrupt or newer record cannot break routing."""
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from types import MappingProxyType
+from typing import Any, TypeVar
+
+from meshq.core.names import OPERATOR, check_service, parse_major
+from meshq.core.protocol.call import MAX_DELAY, MAX_TIMEOUT_MS
+from meshq.core.registry.route_policy import (
+    MAX_BACKLOG,
+    MAX_DELAYS,
+    MAX_WEIGHT,
+    Deprecation,
+    Mirror,
+    Policy,
+    RetryPolicy,
+    WhenAbsent,
+    default_when_absent,
+)
+from meshq.core.scaling.model import DURATIONS, MAX_REPLICAS, Scaling, ScalingPolicy
+from meshq.core.scaling.policy import scaling_as_json
+from meshq.core.units import parse_duration_ms, parse_timestamp, show_duration_ms, show_timestamp
+
+LINK_PATTERN = r"[Hh][Tt][Tt][Pp][Ss]?://[!#-;=?-~]+"
+"""Visible ASCII without " < >, because the URL goes into a Link header."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+_DAY_MS = 86_400_000
+_T = TypeVar("_T")
+
+
+def policy_as_json(policy: Policy) -> dict[str, Any]:
+    """Returns the normalised form, which omits defaults. It is also valid input for the API."""
+    said: dict[str, Any] = {"service": policy.service}
+    if policy.current is not None:
+        said["current"] = policy.current
+    if policy.weights:
+        said["weights"] = {str(major): weight for major, weight in sorted(policy.weights.items())}
+    if policy.sticky:
+        said["sticky"] = f"header:{policy.sticky}"
+    if policy.mirror is not None:
+        percent = policy.mirror.percent
+        said["mirror"] = {"to": str(policy.mirror.to), "percent": int(percent) if percent == int(percent) else percent}
+    if policy.fallback:
+        said["fallback"] = [str(major) for major in policy.fallback]
+    if policy.when_absent is not default_when_absent(policy.fallback):
+        said["whenAbsent"] = policy.when_absent.value
+    if policy.deprecated:
+        said["deprecated"] = {str(m): _deprecation_as_json(told) for m, told in sorted(policy.deprecated.items())}
+    if policy.timeout_ms is not None:
+        said["timeout"] = show_duration_ms(policy.timeout_ms)
+    if policy.retry is not None:
+        delays = [show_duration_ms(round(seconds * 1000)) for seconds in policy.retry.delays]
+        said["retry"] = {"attempts": policy.retry.attempts, "delays": delays}
+    if policy.backlog_limit is not None:
+        said["backlogLimit"] = policy.backlog_limit
+    if policy.allow is not None:
+        said["allow"] = sorted(policy.allow)
+    if policy.scale is not None:
+        said["scale"] = scaling_as_json(policy.scale)
+    return said
+
+
+def _deprecation_as_json(told: Deprecation) -> dict[str, str]:
+    said = {"since": show_moment(told.since_ms)}
+    if told.sunset_ms is not None:
+        said["sunset"] = show_moment(told.sunset_ms)
+    if told.link:
+        said["link"] = told.link
+    return said
+
+
+def show_moment(milliseconds: int) -> str:
+    text = show_timestamp(_EPOCH + milliseconds * _MILLISECOND)
+    return text.removesuffix("T00:00:00Z")
+
+
+def parse_moment_ms(text: str) -> int:
+    """Converts a date (its start in UTC) or an RFC 3339 time to Unix milliseconds. Raises ValueError."""
+    try:
+        moment = parse_timestamp(text if "T" in text.upper() else f"{text}T00:00:00Z")
+    except ValueError:
+        raise ValueError(f"{text[:80]!r} is not a date such as 2027-01-31 or 2027-01-31T12:00:00Z (RFC 3339)") from None
+    if moment < _EPOCH:
+        raise ValueError(f"{text!r} is before 1970")
+    return (moment - _EPOCH) // _MILLISECOND
+
+
+def parse_retry(value: object) -> RetryPolicy:
+    """`5:1s,5s,30s,2m` or {attempts: 5, delays: [1s, 5s, 30s, 2m]}. Raises ValueError."""
+    if isinstance(value, Mapping):
+        attempts, listed = str(value.get("attempts", 5)), value.get("delays", ("1s", "5s", "30s", "2m"))
+        if not value.keys() <= {"attempts", "delays"} or not isinstance(listed, list | tuple):
+            raise ValueError("give {attempts: 5, delays: [1s, 5s, 30s, 2m]}")
+        delays = [str(delay) for delay in listed]
+    else:
+        attempts, _, rest = str(value).partition(":")
+        delays = [delay for delay in rest.split(",") if delay]
+    if not re.fullmatch(r"[1-9][0-9]?", attempts, re.ASCII):
+        raise ValueError(f"{attempts[:40]!r} is not a number of attempts from 1 to 99, as in 5:1s,5s,30s,2m")
+    if len(delays) > MAX_DELAYS:
+        raise ValueError(f"{len(delays)} delays are more than the limit of {MAX_DELAYS}")
+    return RetryPolicy(int(attempts), tuple(_delay(delay) for delay in delays) or RetryPolicy().delays)
+
+
+def _delay(text: str) -> float:
+    milliseconds = parse_duration_ms(text)
+    if milliseconds > MAX_DELAY * 1000:
+        raise ValueError(f"{text[:40]!r} is longer than 12 days")
+    return milliseconds / 1000
+
+
+def _require(value: _T, is_valid: object) -> _T:
+    if not is_valid:
+        raise ValueError(f"unexpected value {value!r:.80}")
+    return value
+
+
+def _integer(value: Any, minimum: int, maximum: int) -> int:
+    return int(_require(value, type(value) is int and minimum <= value <= maximum))
+
+
+def _list(value: Any, decode: Callable[[Any], _T]) -> tuple[_T, ...]:
+    return tuple(map(decode, _require(value, isinstance(value, list))))
+
+
+def _by_major(value: Any, decode: Callable[[Any], _T]) -> Mapping[int, _T]:
+    return MappingProxyType(dict(sorted((parse_major(major), decode(item)) for major, item in value.items())))
+
+
+def _weights(value: Any) -> Mapping[int, int]:
+    weights = _by_major(value, lambda weight: _integer(weight, 0, MAX_WEIGHT))
+    return _require(weights, any(weights.values()))
+
+
+def _sticky(text: str) -> str:
+    return _require(text, re.fullmatch("header:[!-~]+", text)).removeprefix("header:")
+
+
+def _mirror(to: str, percent: float) -> Mirror:
+    return Mirror(parse_major(to), float(_require(percent, 0 <= percent <= 100)))
+
+
+def _deprecation(since: str, sunset: str | None = None, link: str = "") -> Deprecation:
+    _require(link, link == "" or re.fullmatch(LINK_PATTERN, link))
+    return Deprecation(parse_moment_ms(since), None if sunset is None else parse_moment_ms(sunset), link)
+
+
+def _scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> ScalingPolicy:
+    values |= {key: _integer(parse_duration_ms(values[key]), 0, _DAY_MS) / 1000 for key in DURATIONS if key in values}
+    policy = replace(defaults, **values)
+    _integer(policy.min, 0, _integer(policy.max, 1, MAX_REPLICAS))
+    return _require(policy, policy.wait > 0 and 0 < policy.quantile < 1)
+
+
+def _scaling(versions: Any = MappingProxyType({}), **values: Any) -> Scaling:
+    defaults = _scaling_policy(ScalingPolicy(), **values)
+    return Scaling(defaults, _by_major(versions, lambda own: _scaling_policy(defaults, **own)))
+
+
+_DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
+    "current": ("current", lambda value: parse_major(str(value))),
+    "weights": ("weights", _weights),
+    "sticky": ("sticky", _sticky),
+    "mirror": ("mirror", lambda value: _mirror(**value)),
+    "fallback": ("fallback", lambda value: _list(value, parse_major)),
+    "whenAbsent": ("when_absent", WhenAbsent),
+    "deprecated": ("deprecated", lambda value: _by_major(value, lambda notice: _deprecation(**notice))),
+    "timeout": ("timeout_ms", lambda value: _integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
+    "retry": ("retry", parse_retry),
+    "backlogLimit": ("backlog_limit", lambda value: _integer(value, 0, MAX_BACKLOG)),
+    "allow": ("allow", lambda value: frozenset(_list(value, check_service))),
+    "scale": ("scale", lambda value: _scaling(**value)),
+}
+"""Key -> the field of Policy that it sets, and its decoder."""
+KEYS = ("service", *_DECODERS)
+
+
+def decode_policy(service: str, stored: object) -> tuple[Policy, str]:
+    """Decodes the normalised form, skipping the keys that this release cannot read.
+
+    Returns:
+        The policy and "". If the record or its `allow` list is unreadable, the policy allows only operators, because
+        the real list might exclude anyone else, and the text gives the reason.
+    """
+    operators = frozenset({OPERATOR})
+    if not isinstance(stored, dict):
+        return Policy(service, allow=operators), "it is not a map"
+    fields: dict[str, Any] = {}
+    allow_error = ""
+    for key, (field, decode) in _DECODERS.items():
+        try:
+            if key in stored:
+                fields[field] = decode(stored[key])
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+            if key == "allow":
+                fields[field], allow_error = operators, f"allow: {error}"
+    if fields.get("when_absent") in (None, WhenAbsent.FALLBACK):
+        fields["when_absent"] = default_when_absent(fields.get("fallback", ()))
+    return Policy(service, **fields), allow_error

@@ -1,0 +1,224 @@
+"""Decides which major version of a service consumes the events of each subscription.
+
+A subscription has one set of queues, whichever major versions declare it, so the broker stores each event once. Every
+sidecar computes from the registry snapshot which of those queues its version consumes. Sidecars with different snapshots
+may disagree for a moment. That skews the split, but cannot repeat or lose an event.
+
+- `shared` and `replay`: every selected version consumes the subscription queue, and forwards the other versions' share to
+  their version queues. The primary version (highest weight) consumes the version queues of versions that are not
+  selected, which takes their events back.
+- `ordered`: each partition is assigned to one version. The queue's single active consumer settles its running events
+  before the broker activates the next consumer.
+- `exclusive`: the primary version consumes the queue.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
+from functools import lru_cache
+
+from meshq.core.http import Headers, header
+from meshq.core.protocol import topology
+from meshq.core.registry.current_version import AWAY, highest, shares
+from meshq.core.registry.instances import LIVE, ServiceRecord, Snapshot
+from meshq.core.registry.route_policy import Policy, WhenAbsent
+from meshq.core.subscriptions.model import Declaration, Mode
+from meshq.core.traffic.routing import DRAWS, Shares
+
+Weights = Mapping[int, int]
+"""Major version -> its weight, above 0. Sorted by major version."""
+
+ACTIVATION_TIMEOUT = 30.0
+"""Seconds that events wait for a version without instances before another version may take them. An instance counts as
+soon as its sidecar has registered, so this does not include the application's startup time."""
+
+
+def primary(weights: Weights) -> int:
+    """The version with the highest weight; of several, the highest version."""
+    return max(weights, key=lambda major: (weights[major], major))
+
+
+def present_versions(service: ServiceRecord) -> set[int]:
+    """The major versions that have an instance which takes events now or soon."""
+    return {instance.version.major for instance in service.instances if instance.state not in AWAY}
+
+
+class EventRoutes:
+    """Assigns the subscription queues of one service to its major versions.
+
+    Args:
+        stopped: Versions whose events have waited for longer than ACTIVATION_TIMEOUT (see `StoppedVersions`).
+    """
+
+    def __init__(self, service: ServiceRecord, policy: Policy, stopped: Collection[int] = ()) -> None:
+        self._service = service
+        self._policy = policy
+        self._stopped = frozenset(stopped)
+        self._present = present_versions(service)
+        self._declared: dict[str, list[Declaration]] = defaultdict(list)
+        for declaration in service.subscriptions:
+            for queue in declaration.queues(service.name) if declaration.major in service.majors else ():
+                self._declared[queue].append(declaration)
+        self._selected: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
+
+    def consumers(self, queue: str) -> Weights:
+        """The versions that consume a durable subscription queue of this service, and their shares of its events.
+
+        A queue that no version declares is assigned as if all did: the registry may have lost the declarations. The
+        result is empty only for another kind of queue, or if the service has no major version.
+        """
+        parsed = topology.parse_subscription_queue(queue)
+        if parsed is None or not self._service.majors:
+            return {}
+        declared = self._declared.get(queue if parsed.major is None else parsed.base, ())
+        declaring = frozenset(each.major for each in declared) or frozenset(self._service.majors)
+        weights = self._weights(declaring, self._stopped)
+        if parsed.partition is not None:
+            # Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
+            # sidecars could leave a partition to each other forever.
+            draw = (2 * parsed.partition + 1) * DRAWS // (2 * topology.PARTITIONS)
+            owner = Shares(self._weights(declaring, frozenset())).at(draw)
+            return {owner if owner in weights else primary(weights): 1}
+        if parsed.major is not None and parsed.major in weights:
+            return {parsed.major: 1}
+        if parsed.major is None and all(each.is_split for each in declared):
+            return weights
+        return {primary(weights): 1}
+
+    def absent_consumers(self, queue: str) -> set[int]:
+        """The `consumers` that have no instance."""
+        return self.consumers(queue).keys() - self._present
+
+    def _weights(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
+        if (weights := self._selected.get((declaring, stopped))) is None:
+            weights = self._selected[declaring, stopped] = dict(sorted(self._select(declaring, stopped).items()))
+        return weights
+
+    def _select(self, declaring: frozenset[int], stopped: frozenset[int]) -> Weights:
+        service, policy = self._service, self._policy
+        # A newer version that also serves an older one (MESHQ_SERVES) has replaced it.
+        served_by = {
+            major: each.version.major for each in service.instances if each.state not in AWAY for major in each.majors
+        }
+        running = declaring - {*stopped, *served_by} | declaring & self._present
+        if weighted := {major: weight for major, weight in policy.weights.items() if weight and major in declaring}:
+            # A version without a weight gets nothing even if all others have stopped: it may be a failed canary.
+            successors = _restrict({served_by[major]: 1 for major in weighted if major in served_by}, declaring)
+            return self._with_fallback(_restrict(weighted, running) or successors or weighted, declaring)
+        if service.current is not None and service.current.asleep:  # the scaling signals time its activation
+            running |= declaring & {service.current.major}
+        current = _restrict(shares(service, policy.current), running)
+        return self._with_fallback(current or {highest(service, running or declaring): 1}, declaring)
+
+    def _with_fallback(self, weights: Weights, declaring: frozenset[int]) -> Weights:
+        if self._policy.when_absent is not WhenAbsent.FALLBACK:
+            return weights
+        live = declaring & {each.version.major for each in self._service.instances if each.state in LIVE}
+        moved: dict[int, int] = defaultdict(int)
+        for major, weight in weights.items():
+            moved[next((each for each in (major, *self._policy.fallback) if each in live), major)] += weight
+        return moved
+
+
+def _restrict(weights: Weights, majors: Collection[int]) -> Weights:
+    return {major: weight for major, weight in weights.items() if major in majors}
+
+
+class StoppedVersions:
+    """Distinguishes versions that have stopped from those that are scaled to zero, which start when events arrive."""
+
+    def __init__(self) -> None:
+        self.majors: frozenset[int] = frozenset()
+        """The stopped versions. A version stays here until it has an instance again."""
+        self._waiting_since: dict[int, float] = {}
+
+    def update(self, service: ServiceRecord, awaited: Collection[int], now: float) -> None:
+        """Add an observation.
+
+        Args:
+            awaited: The versions without instances for which events are queued.
+            now: Monotonic time, in seconds.
+        """
+        self._waiting_since = {major: self._waiting_since.get(major, now) for major in awaited}
+        late = {major for major, since in self._waiting_since.items() if now - since >= ACTIVATION_TIMEOUT}
+        self.majors |= late
+        self.discard_present(service)
+
+    def discard_present(self, service: ServiceRecord) -> None:
+        self.majors -= present_versions(service)
+
+
+class EventSplit:
+    """Picks the version for each event that one instance receives from a subscription queue.
+
+    Each event adds every version's weight to its credit, and goes to a version whose credit is positive. That keeps each
+    version's count close to its exact share. The choice among those versions is random, so that a periodic pattern in the
+    events cannot line up with it.
+
+    Args:
+        major: This instance's version.
+        chance: Returns random numbers from 0 to 1.
+    """
+
+    def __init__(self, queue: str, major: int, chance: Callable[[], float]) -> None:
+        self._chance = chance
+        self._queue = queue
+        self._major = major
+        self._weights: Weights = {}
+        self._credits: dict[int, int] = {}
+        self._sticky = b""
+
+    def set_weights(self, weights: Weights, sticky: str) -> None:
+        """`sticky` is the route policy's header whose values each stay with one version, or ""."""
+        self._sticky = sticky.encode()
+        if weights != self._weights:
+            self._weights, self._credits = weights, dict.fromkeys(weights, 0)
+
+    def pick(self, headers: Headers) -> str:
+        """Return the version queue to forward the event to, or "" if this instance processes it."""
+        weights = self._weights
+        if len(weights) < 2:
+            return ""
+        if self._sticky and (value := header(headers, self._sticky)):
+            major = Shares(weights).of(value)
+        else:
+            self._credits = {each: credit + weights[each] for each, credit in self._credits.items()}
+            eligible = Shares({each: credit for each, credit in self._credits.items() if credit > 0})
+            major = eligible.at(int(self._chance() * (DRAWS - 1)))
+            self._credits[major] -= sum(weights.values())
+        return "" if major == self._major else topology.version_queue(self._queue, major)
+
+
+def consumers_of(queue: str, snapshot: Snapshot) -> Weights:
+    """`EventRoutes.consumers` for a queue of any service; empty if the snapshot does not have the service."""
+    parsed = topology.parse_subscription_queue(queue)
+    if parsed is None or (service := snapshot.services.get(parsed.service)) is None:
+        return {}
+    own = tuple(each for each in service.subscriptions if each.name == parsed.name)
+    return EventRoutes(replace(service, subscriptions=own), snapshot.policy_of(service.name)).consumers(queue)
+
+
+def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> Iterator[str]:
+    """Yield the subscription queues that receive this event and have a consuming version without instances."""
+    for name, service in snapshot.services.items():
+        matching = [each for each in service.subscriptions if _matches(each.source, event_topic)]
+        if not matching or {each.major for each in matching} <= present_versions(service):
+            continue
+        routes = EventRoutes(service, snapshot.policy_of(name))
+        queues = (each.queues(name) for each in matching if each.mode is not Mode.BROADCAST)
+        yield from filter(routes.absent_consumers, {each[partition % len(each)] for each in queues})
+
+
+@lru_cache(maxsize=16384)
+def _matches(pattern: str, event_topic: str) -> bool:
+    """Match as an AMQP topic exchange does. Any service can supply a pattern, so this must not backtrack."""
+    labels = event_topic.split(".")
+    matched = {0}  # the numbers of labels that the words so far can match
+    for word in pattern.split("."):
+        if word == "#":
+            matched = set(range(min(matched), len(labels) + 1))
+        else:
+            matched = {count + 1 for count in matched if count < len(labels) and word in ("*", labels[count])}
+        if not matched:
+            return False
+    return len(labels) in matched

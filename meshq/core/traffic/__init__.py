@@ -1,0 +1,1 @@
+"""Routing, sinks, size limits, load shedding and adaptive concurrency."""

@@ -1,0 +1,184 @@
+"""Connections in one process: two linked ends of an asyncio transport, and the sidecar's HTTP server on them instead of
+sockets. Both ends are on the test's event loop; other loops ask through a `Relay`."""
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+from meshq.adapters.http.connection import Connection
+from meshq.adapters.http.server import Limits, Server
+from meshq.core.http import HttpRequest, HttpResponse
+from meshq.interfaces import HttpHandler
+from meshq.sdk.mesh import Mesh
+from meshq.sdk.transport.loop_thread import FOR_THREAD
+
+NEVER = 10.0**9
+"""Seconds. Time limits are for slow and dead clients, which do not exist here."""
+PORT = 3600
+
+
+class End(asyncio.Transport):
+    """One end. Written data reaches the other end's protocol in the next turn of the loop, in order."""
+
+    def __init__(self, protocol: asyncio.BaseProtocol) -> None:
+        super().__init__({"sockname": ("127.0.0.1", PORT), "peername": ("127.0.0.1", PORT)})
+        self.other: End
+        self._protocol: Any = protocol
+        self._loop = asyncio.get_running_loop()
+        self._inbox: deque[bytes | None] = deque()
+        """None: the end of the data."""
+        self._reads = True
+        self._pumping = False
+        self._closing = False
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = protocol
+
+    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+        if data and not self._closing:  # like a socket: some protocols take empty data for the end of the stream
+            self.other.take(bytes(data))
+
+    def write_eof(self) -> None:
+        self.other.take(None)
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        self._reads = False
+
+    def resume_reading(self) -> None:
+        self._reads = True
+        self._wake()
+
+    def is_closing(self) -> bool:
+        return self._closing
+
+    def close(self) -> None:
+        if not self._closing:
+            self.other.take(None)
+            self._end(None)
+
+    def abort(self) -> None:
+        if not self._closing:
+            self._end(None)
+            self.other.reset()
+
+    def take(self, data: bytes | None) -> None:
+        if not self._closing:
+            self._inbox.append(data)
+            self._wake()
+
+    def reset(self) -> None:
+        if not self._closing:
+            self._end(ConnectionResetError("the other end is gone"))
+
+    def _end(self, why: Exception | None) -> None:
+        self._closing = True
+        self._inbox.clear()
+        self._loop.call_soon(self._protocol_lost, why)
+
+    def _protocol_lost(self, why: Exception | None) -> None:
+        self._protocol.connection_lost(why)
+
+    def _wake(self) -> None:
+        if not self._pumping:
+            self._pumping = True
+            self._loop.call_soon(self._pump)
+
+    def _pump(self) -> None:
+        self._pumping = False
+        while self._inbox and self._reads and not self._closing:
+            data = self._inbox.popleft()
+            if data is not None:
+                self._protocol.data_received(data)
+            elif not self._protocol.eof_received():
+                self.close()
+
+
+def join(one: asyncio.BaseProtocol, other: asyncio.BaseProtocol) -> tuple[End, End]:
+    """Connects two protocols. Returns their ends."""
+    ends = End(one), End(other)
+    ends[0].other, ends[1].other = ends[1], ends[0]
+    other.connection_made(ends[1])
+    one.connection_made(ends[0])
+    return ends
+
+
+class MemoryServer(Server):
+    """meshq.interfaces.HttpServer without a port. Clients use `connect`."""
+
+    def __init__(self, max_body: int) -> None:
+        super().__init__(Limits(max_body=max_body, sweep_interval=NEVER))
+        self._handler: HttpHandler | None = None
+
+    async def listen(self, host: str, port: int, handler: HttpHandler, tls: object = None) -> int:
+        self._handler = handler
+        return port
+
+    def connect(self, client: asyncio.BaseProtocol) -> End:
+        """Returns the client's end. Raises ConnectionRefusedError."""
+        if self._handler is None or self.closing:
+            raise ConnectionRefusedError("the sidecar does not listen")
+        return join(client, Connection(self, self._handler))[0]
+
+
+class Relay:
+    """A `SidecarConnection` for an event loop other than the test's, such as that of FastAPI's `TestClient`.
+
+    The request runs on the test's loop, so it follows the test's clock.
+
+    Args:
+        mesh: Sends the request.
+        loop: The test's loop.
+        keep_running: Called in a thread with the request's future. It may block, to run the test's loop.
+    """
+
+    usable = True
+
+    def __init__(
+        self, mesh: Mesh, loop: asyncio.AbstractEventLoop, keep_running: Callable[[Future[Any]], None]
+    ) -> None:
+        self._mesh = mesh
+        self._loop = loop
+        self._keep_running = keep_running
+
+    async def open(self) -> None:
+        """The mesh connects when it asks."""
+
+    async def ask(self, request: HttpRequest, timeout: float) -> HttpResponse:
+        name = f"{FOR_THREAD}{threading.get_ident()}"
+
+        async def on_the_loop_of_the_test() -> HttpResponse:
+            asking = self._mesh.transport.ask(request, timeout)
+            return await asyncio.get_running_loop().create_task(asking, name=name)
+
+        future = asyncio.run_coroutine_threadsafe(on_the_loop_of_the_test(), self._loop)
+        try:
+            await asyncio.to_thread(self._keep_running, future)
+            return await asyncio.wrap_future(future)
+        finally:
+            future.cancel()
+
+    @property
+    def descriptors(self) -> list[int]:
+        return []
+
+    async def close(self) -> None:
+        """The mesh's connection on the test's loop stays."""
+
+
+class NoNames:
+    """meshq.interfaces.NameServer that is never asked."""
+
+    async def listen(self, host: str, port: int) -> int:
+        return port
+
+    async def close(self) -> None:
+        """Nothing is open."""

@@ -1,0 +1,252 @@
+"""The programs pass their settings to the right adapters. Each runs in the harness, with recorded adapter classes."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import ANY, AsyncMock, Mock, call
+from urllib.request import Request
+
+import pytest
+
+from meshq.adapters import factory as choose
+from meshq.adapters.tls import ServerFiles
+from meshq.control import app as control
+from meshq.control.tokens import Tokens
+from meshq.core.protocol import topology
+from meshq.scaling import app as signals
+from meshq.settings import BadSettings, Settings, load, with_instance
+from meshq_sidecar import hooks
+from meshq_sidecar import runner as program
+from meshq_sidecar.app import Sidecar
+from tests.support.harness import Harness
+from tests.support.harness.http import fetch
+
+BROKER, REGISTRY = "amqps://orders:b1@127.0.0.1/shop", "rediss://orders:r1@127.0.0.1"
+MANAGEMENT = "http://rabbit:15672"
+SERVERS = {"MESHQ_BROKER_URL": BROKER, "MESHQ_REGISTRY_URL": REGISTRY, "MESHQ_MESH": "shop"}
+ORDERS = {"MESHQ_SERVICE": "orders", "MESHQ_SERVICE_VERSION": "1.2.3", "MESHQ_INSTANCE": "orders-1"}
+SECRET = "0123456789abcdef"
+
+
+@pytest.fixture
+def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Mock:
+    """Replace the adapters for real servers with those of the harness. Setting `sigterm` stops the program."""
+    mock = Mock(sigterm=asyncio.Event(), files=tuple(tmp_path / name for name in ("CA", "CERT", "KEY")))
+    mock.broker.side_effect = lambda *_, **__: harness.connect_broker("orders")
+    mock.registry.side_effect = lambda *_, **__: harness.connect_registry()
+    mock.store.side_effect = lambda *_, **__: harness.store
+    mock.management.return_value.queues = mock.prometheus.return_value.queues = harness.list_queues
+    mock.prometheus.return_value.fault = ""
+    mock.spans.return_value, mock.keda.return_value, mock.http.return_value = AsyncMock(), AsyncMock(), AsyncMock()
+    mock.http.return_value.listen.side_effect = lambda host, port, *_: port
+    for target, replacement in {
+        "meshq.adapters.amqp.broker.AmqpBroker": mock.broker,
+        "meshq.adapters.redis.registry.RedisRegistry": mock.registry,
+        "meshq.adapters.redis.store.RedisStore": mock.store,
+        "meshq.adapters.amqp.management.RabbitStats": mock.management,
+        "meshq.adapters.factory.Renewed": lambda files: files,
+        "meshq.adapters.factory.spans": mock.spans,
+        "meshq.scaling.app.RabbitStats": mock.management,
+        "meshq.scaling.app.RabbitPrometheus": mock.prometheus,
+        "meshq.scaling.app.KedaServer": mock.keda,
+        "meshq.scaling.app.AsgiServer": mock.http,
+        "meshq.scaling.app.load_server_files": mock.server_files,
+        "meshq.logs.configure": mock.logs,
+        "meshq_sidecar.runner._collect_only_new_objects": mock.tune,
+        "meshq_sidecar.runner._return_small_blocks": mock.tune,
+    }.items():
+        monkeypatch.setattr(target, replacement)
+    for module in (program, control):
+        monkeypatch.setattr(module, "told_to_stop", lambda: mock.sigterm)
+        monkeypatch.setattr(module, "SystemClock", lambda: harness.clock)
+    mock.environment = {f"MESHQ_TLS_{file.name}": str(file) for file in mock.files}
+    for file in mock.files:
+        file.touch()
+    return mock
+
+
+def set_environment(monkeypatch: pytest.MonkeyPatch, environment: dict[str, str]) -> None:
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+
+
+async def test_sidecar_connects_with_the_current_passwords_of_its_config_file(
+    harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    file = tmp_path / "sidecar.yaml"
+    file.write_text(f"mesh: shop\nbrokerUrl: {BROKER}\nregistryUrl: {REGISTRY}\n")
+    environment = ORDERS | adapters.environment | {"MESHQ_CONFIG": str(file), "XDG_CACHE_HOME": str(tmp_path)}
+    set_environment(monkeypatch, environment)
+
+    running = harness.spawn(program._run(with_instance(load(environment)), Sidecar, "meshq-sidecar"))
+    await asyncio.sleep(1)
+    file.write_text(file.read_text().replace("b1", "b2").replace("r1", "r2"))
+
+    tls = adapters.files
+    adapters.broker.assert_called_once_with(BROKER, name=ANY, clock=harness.clock, tls=tls, password=ANY)
+    assert adapters.broker.call_args.kwargs["password"]() == "b2"
+    for adapter in (adapters.registry, adapters.store):
+        adapter.assert_called_once_with(REGISTRY, "shop", tls=tls, password=ANY)
+        assert adapter.call_args.kwargs["password"]() == "r2"
+    resource = {"service.name": "orders", "service.version": "1.2.3", "service.instance.id": "orders-1"}
+    adapters.spans.assert_called_once_with(ANY, resource, harness.clock, "rabbitmq")
+
+    assert not running.done()
+    adapters.sigterm.set()
+    assert await running == 0
+    adapters.spans.return_value.close.assert_awaited_once()
+    assert not harness.network.listening
+
+
+def test_urls_without_tls_ignore_the_tls_files(harness: Harness, adapters: Mock) -> None:
+    adapters.broker.side_effect = adapters.registry.side_effect = adapters.store.side_effect = None
+    choose.broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
+    choose.registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    choose.store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    chosen = [adapter.call_args.kwargs["tls"] for adapter in (adapters.broker, adapters.registry, adapters.store)]
+    assert chosen == [None, None, adapters.files]
+
+
+# --- meshq control ----------------------------------------------------------------------------------------------------
+
+
+async def test_control_uses_its_servers_tokens_and_host_names(
+    harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_environment(monkeypatch, adapters.environment | {"MESHQ_MANAGEMENT_URL": MANAGEMENT})
+    tokens = {"MESHQ_API_TOKEN": "operator", "MESHQ_API_READ_TOKEN": "reader", "MESHQ_CONTROL_SECRET": SECRET}
+    settings = control.read_settings(SERVERS | tokens | {"MESHQ_LOG_LEVEL": "debug", "MESHQ_LOG_FORMAT": "text"})
+    running = harness.spawn(control.run(settings, "0.0.0.0", 3590, ["Control.Shop"]))
+    await asyncio.sleep(0.1)
+
+    adapters.broker.assert_called_once_with(BROKER, name=ANY, clock=harness.clock, tls=adapters.files, password=None)
+    adapters.registry.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
+    adapters.management.assert_called_once_with(BROKER, MANAGEMENT, harness.clock)
+    adapters.logs.assert_called_once_with(settings.server.log_level, settings.server.log_format)
+    assert {queue.name for queue in topology.shared().queues} <= set(harness.hub.queue_names)
+    assert harness.network.listening == {("0.0.0.0", 3590)}
+
+    async def status(operation: str, token: str, host: str = "control.shop", **options: Any) -> int:
+        return (await fetch(3590, operation, headers={"Host": host, "Meshq-Token": token}, **options)).status
+
+    assert [await status("GET /v1/services", token) for token in ("", "reader", "operator")] == [403, 200, 200]
+    assert [await status("PUT /v1/routes/orders", token, json={}) for token in ("reader", "operator")] == [403, 200]
+    assert [await status("GET /v1/services", "reader", host) for host in ("10.0.0.5", "evil.example")] == [200, 421]
+    for mesh, expected in (("default", 403), ("shop", 201)):
+        token = Tokens(mesh, [SECRET]).make("mailer")
+        assert await status("PUT /v1/services/mailer/instances/a", token, json={"version": "1.0.0"}) == expected
+
+    adapters.sigterm.set()
+    await running
+    adapters.spans.return_value.close.assert_awaited_once()
+    assert not harness.network.listening
+
+
+@pytest.mark.parametrize(("listen", "status"), [("localhost", 200), ("::1", 200), ("::", 403), ("10.0.0.5", 403)])
+async def test_control_without_a_token_accepts_changes_only_if_it_listens_on_loopback(
+    harness: Harness, adapters: Mock, listen: str, status: int
+) -> None:
+    running = harness.spawn(control.run(control.read_settings(SERVERS), listen, 3590, []))
+    await asyncio.sleep(0.1)
+    assert (await fetch(3590, "PUT /v1/routes/orders", json={}, host=listen)).status == status
+    adapters.sigterm.set()
+    await running
+
+
+# --- meshq signals ----------------------------------------------------------------------------------------------------
+
+PORTS = signals.SignalsPorts(grpc=9090, http=8080, https=8443)
+SERVER_FILES = {"MESHQ_SIGNALS_CERT": "cert", "MESHQ_SIGNALS_KEY": "key", "MESHQ_SIGNALS_CLIENT_CA": "ca"}
+
+
+@pytest.mark.parametrize("prometheus", ["", "http://rabbit:15692"])
+async def test_signals_uses_its_servers_certificates_and_ports(
+    harness: Harness, adapters: Mock, prometheus: str
+) -> None:
+    statistics = {"MESHQ_MANAGEMENT_URL": MANAGEMENT, "MESHQ_PROMETHEUS_URLS": prometheus}
+    settings = signals.read_settings(SERVERS | SERVER_FILES | statistics)
+    server = signals.SignalsServer(settings, harness.clock, adapters.environment)
+    await server.start("10.0.0.5", PORTS)
+    await server.close()
+
+    for adapter in (adapters.registry, adapters.store):
+        adapter.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
+    source = adapters.prometheus if prometheus else adapters.management
+    source.assert_called_once_with(BROKER, prometheus or MANAGEMENT, harness.clock)
+    adapters.server_files.assert_called_once_with(ServerFiles(Path("cert"), Path("key"), Path("ca")))
+    keda, http, tls = adapters.keda.return_value, adapters.http.return_value, adapters.server_files.return_value
+    assert keda.mock_calls == [call.start("10.0.0.5", 9090, tls), call.close()]
+    listening = [call.listen("10.0.0.5", 8080, ANY), call.listen("10.0.0.5", 8443, ANY, tls.context)]
+    assert http.mock_calls == [*listening, call.close(ANY)]
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "place"),
+    [
+        ("MESHQ_SIGNALS_CERT", "cert", "MESHQ_SIGNALS_CERT"),
+        ("MESHQ_SIGNALS_KEY", "key", "MESHQ_SIGNALS_CERT"),
+        ("MESHQ_SIGNALS_CLIENT_CA", "ca", "MESHQ_SIGNALS_CLIENT_CA"),
+        ("MESHQ_SIGNALS_SERVICE", "signals", "MESHQ_SIGNALS_SERVICE"),
+    ],
+)
+def test_signals_rejects_an_incomplete_setting(setting: str, value: str, place: str) -> None:
+    with pytest.raises(BadSettings) as bad:
+        signals.read_settings(SERVERS | {setting: value})
+    assert [fault.place for fault in bad.value.faults] == [place]
+
+
+@pytest.mark.parametrize(("reason", "https"), [("", 8443), ("another Service has the external metrics", 0)])
+async def test_signals_serves_https_unless_another_service_has_the_external_metrics(
+    harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch, reason: str, https: int
+) -> None:
+    monkeypatch.setattr(signals, "why_not_served", lambda _, own: reason if own == "meshq/signals" else "wrong name")
+    settings = signals.read_settings(SERVERS | SERVER_FILES | {"MESHQ_SIGNALS_SERVICE": "meshq/signals"})
+    server = signals.SignalsServer(settings, harness.clock, {}, lambda _: AsyncMock())
+    ports = await server.start("127.0.0.1", PORTS)
+    await server.close()
+    assert ports.https == https
+
+
+async def test_signals_does_not_start_if_another_autoscaler_has_one_of_its_deployments(
+    harness: Harness, adapters: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(signals.DirectScaler, "conflicts", AsyncMock(return_value=["an HPA scales shop/orders"]))
+    settings = signals.read_settings(SERVERS | {"MESHQ_SIGNALS_DIRECT": "shop/orders=orders.v1"})
+    server = signals.SignalsServer(settings, harness.clock, {}, lambda _: AsyncMock())
+    with pytest.raises(BadSettings, match="an HPA"):
+        await server.start("127.0.0.1", PORTS)
+    await server.close()
+
+
+# --- the lifecycle hooks of a pod -------------------------------------------------------------------------------------
+
+
+def hook_settings(**more: str) -> Settings:
+    return load(ORDERS | SERVERS | {"MESHQ_PORT": "4100", "MESHQ_ADMIN_PORT": "4101"} | more)
+
+
+@pytest.mark.parametrize(("token", "header"), [("", ("Meshq-api", "1")), ("s3cret", ("Meshq-token", "s3cret"))])
+def test_drain_hook_is_authorized_and_bypasses_the_http_proxy(
+    monkeypatch: pytest.MonkeyPatch, token: str, header: tuple[str, str]
+) -> None:
+    set_environment(monkeypatch, {"http_proxy": "http://proxy:3128", "no_proxy": ""})
+    monkeypatch.setattr("urllib.request.HTTPHandler.http_open", send := Mock(return_value=Mock(code=202)))
+
+    hooks.drain(hook_settings(MESHQ_API_TOKEN=token))
+
+    request: Request = send.call_args.args[0]
+    assert (request.get_method(), request.host, request.selector) == ("POST", "127.0.0.1:4100", "/v1/self/drain")
+    assert header in request.header_items()
+
+
+def test_wait_hook_polls_the_admin_port_for_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    delays: list[float] = []
+    monkeypatch.setattr(hooks, "time", SimpleNamespace(monotonic=lambda: sum(delays), sleep=delays.append))
+    monkeypatch.setattr(hooks, "_ask", send := Mock(side_effect=[ConnectionRefusedError()] * 700))
+
+    with pytest.raises(ConnectionRefusedError):
+        hooks.wait(hook_settings())
+
+    assert sum(delays) == pytest.approx(60, abs=1)
+    assert send.call_args.args[0].full_url == "http://127.0.0.1:4101/livez"
