@@ -115,7 +115,7 @@ def python(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 def test_run_without_a_sidecar_exits_with_an_explanation() -> None:
     url = f"http://127.0.0.1:{free_port()}"
-    script = "from meshq.sdk.transport import ways; ways.SILENT = 0; import meshq; meshq.Service('orders').run()"
+    script = "from meshq.sdk.transport import manager; manager.SILENT = 0; import meshq; meshq.Service('orders').run()"
     ended = python(script, MESHQ_URL=url, MESHQ_HEALTH_TIMEOUT="2s")
     assert ended.returncode == 1
     waiting, end = ended.stderr.splitlines()
